@@ -16,9 +16,10 @@ use super::cutover::extension_updates::{self, UpdateMode};
 use super::endpoint::Endpoint;
 use super::error::{Gap, UpgradeError};
 use super::primary::{Primary, connect, fetch_new_cluster, query_without_timeout};
-
+use super::replication::continuity::lost_commits_since;
+use super::replication::health::Flow;
 use super::replication::schema::{self, SchemaCopy};
-use super::replication::{self, ReplicationLink, ReplicationStatus, SubscriptionStart};
+use super::replication::{self, ReplicationLink, ReplicationStatus, SubscriptionStart, slots};
 use super::service::set_new_cluster_admission;
 use super::{
     Upgrades, cutover::cutover_database, cutover::not_valid_constraints, find_bin_dir, finish::cleanup,
@@ -46,11 +47,33 @@ pub(super) struct UpgradeExecutor<'a> {
     pub epoch: Epoch,
 }
 
+/// What a note changes besides the status message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NoteEffect {
+    None,
+    DropRequest,
+    /// In milliseconds.
+    RecordPause(u64),
+}
+
 impl UpgradeExecutor<'_> {
-    /// Records the upgrade's status message for operators, unless it is unchanged. `request_dropped` also discards the
-    /// operator's pending request, such as a cutover. `pause_ms` records how long clients were paused. So the usual
-    /// arguments, `false` and `None`, change only the message.
-    pub(super) async fn set_status(&self, text: &str, request_dropped: bool, pause_ms: Option<u64>) {
+    /// Records the upgrade's status message for operators.
+    pub(super) async fn set_status(&self, text: &str) {
+        self.record_note(text, NoteEffect::None).await;
+    }
+
+    /// Discards the operator's pending request, such as a cutover, and records `why` as the status message.
+    pub(super) async fn drop_request(&self, why: &str) {
+        self.record_note(why, NoteEffect::DropRequest).await;
+    }
+
+    /// Records for how many milliseconds clients were paused, and `text` as the status message.
+    pub(super) async fn record_pause(&self, pause_ms: u64, text: &str) {
+        self.record_note(text, NoteEffect::RecordPause(pause_ms)).await;
+    }
+
+    /// Proposes the note, unless it would change nothing.
+    async fn record_note(&self, text: &str, effect: NoteEffect) {
         let text = redact::status_message(text);
         // This step may have changed the message since it began.
         let state = self.upgrades.consensus.state();
@@ -59,14 +82,17 @@ impl UpgradeExecutor<'_> {
             .as_ref()
             .and_then(|it| it.note.as_deref())
             .unwrap_or_default();
-        if current_status == text && !request_dropped && pause_ms.is_none() {
+        if current_status == text && effect == NoteEffect::None {
             return;
         }
         let command = UpgradeCommand::Note {
             id: self.upgrade.id.clone(),
             text: text.clone(),
-            request_dropped,
-            pause_ms,
+            request_dropped: effect == NoteEffect::DropRequest,
+            pause_ms: match effect {
+                NoteEffect::RecordPause(pause_ms) => Some(pause_ms),
+                NoteEffect::None | NoteEffect::DropRequest => None,
+            },
         };
         if let Err(error) = self.upgrades.propose(None, command).await {
             tracing::info!(%error, text, "could not record the upgrade's status message");
@@ -145,12 +171,8 @@ impl UpgradeExecutor<'_> {
                     let (from, to) = (&old, &new);
                     ReplicationLink { from, to, database }.maintain().await?;
                 }
-                self.set_status(
-                    "waiting for the standbys to copy the replication slots",
-                    false,
-                    None,
-                )
-                .await;
+                self.set_status("waiting for the standbys to copy the replication slots")
+                    .await;
                 return Ok(());
             }
             return self.check_copy_progress(&old, &new, &databases).await;
@@ -217,19 +239,19 @@ impl UpgradeExecutor<'_> {
         self.upgrades
             .meters
             .update(ProcedureKind::Upgrade, WorkUnit::Tables, ready, Some(tables));
-        // While tables remain, only report the progress and the health of the forward (`false`) replication.
+        // While tables remain, only report the progress and the health of replication.
         if ready < tables {
             let replication = if errors > 0 {
                 ReplicationStatus::CopyHadErrors
             } else {
                 ReplicationStatus::Current
             };
-            self.report_health((old, new), replication, false).await?;
+            self.report_health((old, new), replication, Flow::Forward).await?;
             let mut status = format!("{ready} of {tables} tables are copied");
             if let Some(blocker) = replication::transactions::find_blocker(old).await? {
                 status = format!("{status}; {blocker}");
             }
-            self.set_status(&status, false, None).await;
+            self.set_status(&status).await;
             return Ok(());
         }
         // Every table is copied. Restore the `NOT VALID` constraints and gather statistics.
@@ -250,9 +272,9 @@ impl UpgradeExecutor<'_> {
         let databases = self.databases(&old).await?;
         // If the old cluster has failed over with data loss, drop the slots, which can survive that after a rollback.
         // Every database is then copied again.
-        if super::replication::continuity::lost_commits_since(&old, self.upgrade.phase_since) {
+        if lost_commits_since(&old, self.upgrade.phase_since) {
             for database in &databases {
-                replication::drop_slot(&old.open(&database.name).await?, database).await?;
+                slots::drop_slot(&old.open(&database.name).await?, database).await?;
             }
         }
         if let Some(gap) = cutover_database::ensure_replication(&old, &new, &databases).await? {
@@ -262,8 +284,7 @@ impl UpgradeExecutor<'_> {
             return self.advance_to(UpgradePhase::Copying).await;
         }
         let replication = replication_status(&old, &new, &databases).await?;
-        // `false` means that this is the forward replication, not the reverse one.
-        self.report_health((&old, &new), replication, false).await
+        self.report_health((&old, &new), replication, Flow::Forward).await
     }
 
     fn disk_space_problem(&self) -> Option<String> {
@@ -301,7 +322,7 @@ impl UpgradeExecutor<'_> {
                 "paused: the old cluster retains WAL until you run `pgctl upgrade resume`".to_owned()
             }
         };
-        self.set_status(&text, false, None).await;
+        self.set_status(&text).await;
         Ok(())
     }
 
@@ -331,36 +352,22 @@ impl UpgradeExecutor<'_> {
         self.release_poolers(self.upgrade);
         let databases = self.databases(&old).await?;
         cutover_database::reverse_replication(&new, &old, &databases).await?;
-        // A rollback is impossible if the new cluster has lost commits in a failover, or if a link has a gap. Neither
-        // matters for finishing.
-        let new_lost_commits =
-            super::replication::continuity::lost_commits_since(&new, self.upgrade.phase_since);
-        for database in &databases {
-            let link = ReplicationLink {
-                from: &new,
-                to: &old,
-                database,
+        // A gap does not matter for finishing.
+        if request != Some(UpgradeRequest::Finish)
+            && let Some(gap) = self.find_reverse_gap(&new, &old, &databases).await?
+        {
+            let health = UpgradeHealth {
+                lag_bytes: None,
+                error: Some(gap.to_string()),
+                can_roll_back: Some(false),
             };
-            if request != Some(UpgradeRequest::Finish)
-                && let Some(gap) = link
-                    .maintain()
-                    .await?
-                    .or_else(|| new_lost_commits.then(|| Gap::PublisherLostCommits(database.name.clone())))
-            {
-                let health = UpgradeHealth {
-                    lag_bytes: None,
-                    error: Some(gap.to_string()),
-                    can_roll_back: Some(false),
-                };
-                self.record_health(health).await;
-                let error = UpgradeError::RollbackImpossible(gap);
-                // Discard the operator's pending request (`true`), and record the reason.
-                if request.is_some() {
-                    self.set_status(&error.to_string(), true, None).await;
-                    return Ok(());
-                }
-                return Err(error);
+            self.record_health(health).await;
+            let error = UpgradeError::RollbackImpossible(gap);
+            if request.is_some() {
+                self.drop_request(&error.to_string()).await;
+                return Ok(());
             }
+            return Err(error);
         }
         match request {
             Some(UpgradeRequest::Rollback) => self.roll_back().await,
@@ -371,12 +378,33 @@ impl UpgradeExecutor<'_> {
             }
             // The request was dropped with a reason, or replaced by another one.
             Some(UpgradeRequest::Finish) => Ok(()),
-            // With no request to roll back or finish, report the health of the reverse (`true`) replication.
+            // With no request to roll back or finish, only report the health.
             _ => {
                 let replication = replication_status(&new, &old, &databases).await?;
-                self.report_health((&new, &old), replication, true).await
+                self.report_health((&new, &old), replication, Flow::Reverse).await
             }
         }
+    }
+
+    /// Maintains reverse replication. Returns what makes a rollback impossible: a link has a gap, or the new cluster
+    /// has lost commits in a failover.
+    async fn find_reverse_gap(
+        &self,
+        new: &Primary,
+        old: &Primary,
+        databases: &[Database],
+    ) -> Result<Option<Gap>, UpgradeError> {
+        let (from, to) = (new, old);
+        for database in databases {
+            let link = ReplicationLink { from, to, database };
+            if let Some(gap) = link.maintain().await? {
+                return Ok(Some(gap));
+            }
+            if lost_commits_since(new, self.upgrade.phase_since) {
+                return Ok(Some(Gap::PublisherLostCommits(database.name.clone())));
+            }
+        }
+        Ok(None)
     }
 
     /// Removes the upgrade's objects and role from the old cluster, and records that. The role is dropped last, so its
@@ -427,7 +455,7 @@ impl UpgradeExecutor<'_> {
         }
         self.advance_to(UpgradePhase::Finished).await?;
         if !remarks.is_empty() {
-            self.set_status(&remarks.join("; "), false, None).await;
+            self.set_status(&remarks.join("; ")).await;
         }
         Ok(())
     }

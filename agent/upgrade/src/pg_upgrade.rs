@@ -13,12 +13,13 @@
 
 use super::cutover::extension_updates::{self, UpdateMode};
 use super::cutover::losses::{self, RESTRICTED_REFRESH_VERSION, RefreshTrial};
-use super::cutover::reconcile::{Difference, describe};
+use super::cutover::reconcile::{Difference, describe, require_accepted};
 use super::endpoint::Endpoint;
 use super::error::UpgradeError;
 use super::executor::UpgradeExecutor;
 use super::find_bin_dir;
-use super::plan::rehearsal::{Method, Rehearsal};
+use super::plan::method::Method;
+use super::plan::rehearsal::Rehearsal;
 use super::primary::{fetch_new_cluster, query_without_timeout};
 use agent_core::cluster::{TransferMode, UPGRADE_OPTIONS_LEVEL, UpgradePhase, UpgradeRequest};
 use agent_core::view::{PgObservation, Server};
@@ -105,52 +106,40 @@ impl UpgradeExecutor<'_> {
         if self.upgrade.pending_request != Some(UpgradeRequest::Cutover) {
             return Ok(());
         }
-        let final_checks = async {
-            self.require_no_rollout()?;
-            let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
-            self.check_compatibility(&successor).await?;
-            // Collect the problems that the operator must have accepted with `--accept`. The first are the obstacles to
-            // forwarding the old ports, if they block this upgrade.
-            // The call also records whether the ports are forwarded. `classify_obstacles` returns the blocking ones
-            // first.
-            let (_, obstacles) = self.decide_on_forwarding().await?;
-            let mut differences = self.classify_obstacles(obstacles).0;
-            // Skip this check while some agents are too old for `--accept`, because the operator could not accept its
-            // findings.
-            if self.state.level >= UPGRADE_OPTIONS_LEVEL {
-                differences.extend(self.predict_losses(&successor).await?);
-            }
-            super::cutover::reconcile::require_accepted(self.upgrade, &differences)?;
-            let local_member = cluster
-                .members
-                .iter()
-                .find(|it| it.name == self.upgrades.file.config.node.name);
-            let local_member = local_member.ok_or(UpgradeError::NotInNewCluster)?;
-            // Send this cluster's newest state to the new cluster, and wait until it is committed there.
-            self.confirm_inheritance(&local_member.peer).await?;
-            let session = self.local_session().await?;
-            // `Swap` moves the files out of the old data directory, so a standby must hold a copy.
-            if successor.transfer == TransferMode::Swap {
-                let standbys = session.rows(SYNC_STANDBYS_SQL).await?;
-                if standbys.is_empty() {
-                    return Err(UpgradeError::NoStandbyForSwap);
-                }
-            }
-            // A checkpoint now shortens the shutdown, during which clients wait.
-            Ok(session.rows("CHECKPOINT").await?)
-        };
-        match final_checks.await {
-            Ok(_) => self
-                .begin_switch(UpgradePhase::Stopping, self.server.clients().tcp_backends())
-                .await
-                .map(drop),
-            Err(why) => {
-                // `true` drops the operator's cutover request.
-                self.set_status(&format!("could not start the cutover: {why}"), true, None)
-                    .await;
-                Ok(())
-            }
+        if let Err(why) = self.prepare_to_stop(&successor).await {
+            self.drop_request(&format!("could not start the cutover: {why}"))
+                .await;
+            return Ok(());
         }
+        self.begin_switch(UpgradePhase::Stopping, self.server.clients().tcp_backends())
+            .await
+            .map(drop)
+    }
+
+    /// Runs the last checks, and does the work that is possible while clients are still served.
+    async fn prepare_to_stop(&self, successor: &Successor) -> Result<(), UpgradeError> {
+        self.require_no_rollout()?;
+        let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
+        self.check_compatibility(successor).await?;
+        let mut differences = self.decide_on_forwarding().await?.blockers;
+        // While some agents are too old for `--accept`, the operator could not accept the losses.
+        if self.state.level >= UPGRADE_OPTIONS_LEVEL {
+            differences.extend(self.predict_losses(successor).await?);
+        }
+        require_accepted(self.upgrade, &differences)?;
+        let local_name = &self.upgrades.file.config.node.name;
+        let local_member = cluster.members.iter().find(|it| it.name == *local_name);
+        let local_member = local_member.ok_or(UpgradeError::NotInNewCluster)?;
+        // Send this cluster's newest state to the new cluster, and wait until it is committed there.
+        self.confirm_inheritance(&local_member.peer).await?;
+        let session = self.local_session().await?;
+        // `Swap` moves the files out of the old data directory, so a standby must hold a copy.
+        if successor.transfer == TransferMode::Swap && session.rows(SYNC_STANDBYS_SQL).await?.is_empty() {
+            return Err(UpgradeError::NoStandbyForSwap);
+        }
+        // A checkpoint now shortens the shutdown, during which clients wait.
+        session.rows("CHECKPOINT").await?;
+        Ok(())
     }
 
     /// Rehearses the conversion, because there is no new server to inspect before the downtime begins.
@@ -238,12 +227,9 @@ impl UpgradeExecutor<'_> {
             why = why.to_string(),
             "cutover failed; returning to the old version"
         );
-        // `false` and `None` mean that only the status message changes.
-        self.set_status(
-            &format!("cutover failed and was reverted to the old version: {why}"),
-            false,
-            None,
-        )
+        self.set_status(&format!(
+            "cutover failed and was reverted to the old version: {why}"
+        ))
         .await;
         self.server.pg_upgrade().clear_successor(&successor).await?;
         self.advance_to(UpgradePhase::Building).await
@@ -274,13 +260,11 @@ impl UpgradeExecutor<'_> {
             return Ok(false);
         };
         self.release_poolers(self.upgrade);
-        // Record, once, how many milliseconds clients had to wait since the old server stopped. `stamp` returns the
-        // current time. The status message is cleared, and no request is dropped (`false`).
+        // Record, once, how long clients have waited since the old server stopped.
         if self.upgrade.pause_ms.is_none()
             && let Some(since) = self.upgrade.stopped_at
         {
-            self.set_status("", false, Some(stamp().0.saturating_sub(since.0)))
-                .await;
+            self.record_pause(stamp().0.saturating_sub(since.0), "").await;
         }
         // If the new primary is on this node, update its extensions and statistics.
         let port = self.upgrades.file.socket(self.upgrade).map(|(_, port)| port);
@@ -292,12 +276,12 @@ impl UpgradeExecutor<'_> {
             let analyzed = self.server.pg_upgrade().analyze_successor(&successor, &new).await;
             analyzed.map_err(UpgradeError::StatisticsIncomplete)?;
             analyze_parents(Endpoint::Local(&new)).await?;
-            self.set_status(&describe(&failures.iter().collect::<Vec<_>>()), false, None)
+            self.set_status(&describe(&failures.iter().collect::<Vec<_>>()))
                 .await;
         } else {
             let note =
                 "the new cluster changed its primary: run ALTER EXTENSION ... UPDATE and ANALYZE there";
-            self.set_status(note, false, None).await;
+            self.set_status(note).await;
         }
         agent_ports::durable::replace(&successor.state_dir.join(DONE_FILE), b"")?;
         Ok(true)

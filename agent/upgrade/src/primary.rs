@@ -10,8 +10,6 @@ use super::replication::continuity::ANCHOR_LEVEL;
 use agent_config::HostPort;
 use agent_core::cluster::{ClusterState, Member, MemberKind, Upgrade};
 use agent_core::time::WallTime;
-use redact::Secret;
-
 use agent_ports::SqlSession;
 use agent_postgres::{PgError, Session, UPGRADE_ROLE, write_conninfo};
 use futures::future::join_all;
@@ -19,6 +17,7 @@ use pg_client::settings::{Group, OLDEST_MAJOR};
 use pg_client::{FromText, Rows};
 use proto::control::control_client::ControlClient;
 use proto::control::{Cluster, GetClusterRequest};
+use redact::Secret;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
@@ -52,8 +51,9 @@ pub(super) struct Primary {
     pub supports_anchors: bool,
     /// Every server of the cluster, by node name.
     servers: BTreeMap<String, HostPort>,
-    /// The new major version, and whether this cluster is the one that runs it.
-    version: (u32, bool),
+    /// The major version of the new cluster.
+    new_major: u32,
+    is_new_cluster: bool,
     password: Secret,
 }
 
@@ -76,7 +76,8 @@ impl Primary {
                 address: holder.postgres.clone(),
             })?,
             agent: holder.peer.clone(),
-            version: (upgrade.to, false),
+            new_major: upgrade.to,
+            is_new_cluster: false,
             promotions: state.history.iter().map(Promotion::from).collect(),
             upgrade_started: upgrade.since,
             supports_anchors: state.level >= ANCHOR_LEVEL,
@@ -110,7 +111,8 @@ impl Primary {
                 .iter()
                 .filter_map(|member| Some((member.name.clone(), HostPort::parse(&member.postgres)?)))
                 .collect(),
-            version: (upgrade.to, true),
+            new_major: upgrade.to,
+            is_new_cluster: true,
             password: upgrade.password.clone(),
         })
     }
@@ -180,12 +182,11 @@ impl Primary {
             first_attempt => first_attempt,
         }?;
         // For a moment after a rollback, an old port can still lead to the new cluster.
-        let (new_version, is_new) = self.version;
         let sql = "SELECT current_setting('server_version_num')::int / 10000";
         let major: u32 = session
             .value("read the server version", sql, CONNECT_TIMEOUT)
             .await?;
-        match (major == new_version) == is_new {
+        match (major == self.new_major) == self.is_new_cluster {
             true => Ok(session),
             false => Err(UpgradeError::WrongCluster {
                 address: self.address.clone(),

@@ -91,7 +91,7 @@ impl Executor for Upgrades {
             let result = result.map_err(|error| error.to_step_error(may_block_clients(step)));
             if let Err(error) = &result {
                 // `pgctl upgrade status` shows the note.
-                executor.set_status(&error.message, false, None).await;
+                executor.set_status(&error.message).await;
             }
             result
         })

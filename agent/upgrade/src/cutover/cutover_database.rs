@@ -17,13 +17,11 @@ use crate::error::{Gap, UpgradeError};
 use crate::primary::Primary;
 use crate::replication::continuity;
 use crate::replication::slot_copies;
+use crate::replication::{ReplicationLink, SubscriptionStart, slots};
 use agent_config::HostPort;
 use agent_ports::trace::Traced;
-use pg_client::catalog::Database;
-
-use crate::replication::{self, ReplicationLink, SubscriptionStart};
-
 use futures::future::try_join_all;
+use pg_client::catalog::Database;
 use std::time::Duration;
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -66,8 +64,8 @@ pub(crate) async fn prepare(
         let sequences = Sequences::prepare(&pair.from, &pair.to).await?;
         let pair = DatabasePair { sequences, ..pair };
         // Replace any slot left by a reverted attempt. Creating a slot is slow, so it happens before the pause.
-        replication::drop_slot(&pair.to, &pair.database).await?;
-        replication::create_reverse_slot(&pair.to, &pair.database).await?;
+        slots::drop_slot(&pair.to, &pair.database).await?;
+        slots::create_reverse_slot(&pair.to, &pair.database).await?;
         Ok::<_, UpgradeError>(pair)
     }))
     .await?;
@@ -158,7 +156,7 @@ pub(crate) async fn finish_replication(
     )?;
     let position_reverse_slots = pairs
         .iter()
-        .map(|pair| replication::start_reverse_slot_here(&pair.to, &pair.database));
+        .map(|pair| slots::start_reverse_slot_here(&pair.to, &pair.database));
     try_join_all(position_reverse_slots)
         .step("position the reverse slots")
         .await
@@ -195,7 +193,7 @@ pub(crate) async fn reverse_replication(
             database,
         };
         old_direction.unsubscribe().await?;
-        replication::drop_slot(&to.open(&database.name).await?, database).await?;
+        slots::drop_slot(&to.open(&database.name).await?, database).await?;
         ReplicationLink { from, to, database }
             .subscribe(SubscriptionStart::AtCutover)
             .await?;

@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 const CONSTRAINTS: &str = "SET LOCAL search_path = pg_catalog; \
     SELECT format('ALTER %s DROP CONSTRAINT %I', object, conname) AS drop_sql, \
       format('ALTER %s ADD CONSTRAINT %I %s; COMMENT ON CONSTRAINT %2$I ON %4$s IS %5$L', object, conname, \
-        pg_get_constraintdef(oid), regexp_replace(object, '^TABLE ', ''), obj_description(oid, 'pg_constraint')) AS add_sql \
+        pg_get_constraintdef(oid), regexp_replace(object, '^TABLE ', ''), obj_description(oid, 'pg_constraint')) \
+      AS add_sql \
     FROM pg_constraint, coalesce('TABLE ' || nullif(conrelid, 0)::regclass, 'DOMAIN ' || contypid::regtype) object \
     WHERE contype = 'c' AND NOT convalidated AND coninhcount = 0 ORDER BY 1";
 

@@ -2,8 +2,8 @@
 
 use crate::error::UpgradeError;
 use crate::primary::Primary;
-use crate::replication;
 use crate::replication::schema::UPGRADE_SCHEMA;
+use crate::replication::{self, slots};
 use agent_ports::SqlSession;
 use agent_postgres::{Session, UPGRADE_ROLE, UPGRADE_SLOT_PREFIX};
 use pg_client::catalog::{Database, VALID_DATABASE};
@@ -19,7 +19,7 @@ pub(crate) async fn drop_objects(primary: &Primary, databases: &[Database]) -> R
     for database in databases {
         let session = primary.open(&database.name).await?;
         replication::unsubscribe(&session).await?;
-        replication::drop_slot(&session, database).await?;
+        slots::drop_slot(&session, database).await?;
         let sql = format!(
             "DROP EVENT TRIGGER IF EXISTS pgctl_upgrade_change; DROP EVENT TRIGGER IF EXISTS pgctl_upgrade_drop; \
              DROP PUBLICATION IF EXISTS pgctl_upgrade; DROP SCHEMA IF EXISTS {UPGRADE_SCHEMA} CASCADE"

@@ -61,8 +61,7 @@ impl UpgradeExecutor<'_> {
         let text = format!(
             "could not back up the new cluster: {why}; to finish without a backup, add --accept {NO_BACKUP}"
         );
-        // `true` also drops the pending request.
-        self.set_status(&text, true, None).await;
+        self.drop_request(&text).await;
         false
     }
 
@@ -82,9 +81,7 @@ impl UpgradeExecutor<'_> {
         {
             return Ok(());
         }
-        // `false` keeps the pending request.
-        self.set_status("taking a backup of the new cluster", false, None)
-            .await;
+        self.set_status("taking a backup of the new cluster").await;
         let request = CreateBackupRequest {
             id: id.clone(),
             ..CreateBackupRequest::default()
@@ -101,8 +98,7 @@ impl UpgradeExecutor<'_> {
                 });
             }
         }
-        self.set_status("verifying the backup of the new cluster", false, None)
-            .await;
+        self.set_status("verifying the backup of the new cluster").await;
         verify_backup(repositories, incarnation, id).await
     }
 }

@@ -13,7 +13,7 @@
 //! The old cluster's agent derives the redirects from the replicated state that decides which cluster serves clients.
 //! If the new cluster's agent outlives it, that agent keeps them. See "Port forwarding" in `docs/safety.md`.
 
-use crate::cutover::reconcile::Difference;
+use crate::cutover::reconcile::{Difference, describe};
 use crate::error::UpgradeError;
 use crate::executor::UpgradeExecutor;
 use crate::new_cluster::node_file::NodeFile;
@@ -232,22 +232,68 @@ async fn is_reachable(host: &str, port: Option<u16>) -> bool {
     matches!(connected, Ok(Ok(_)))
 }
 
+/// The decision whether a cutover forwards the old ports.
+#[derive(Default)]
+pub(crate) struct Forwarding {
+    pub is_enabled: bool,
+    /// The obstacles that the operator must accept.
+    pub blockers: Vec<Difference>,
+    /// Tells the operator why the ports are not forwarded, if that blocks nothing.
+    pub remark: Option<String>,
+}
+
+/// What can keep the old ports from being forwarded.
+struct Obstacles {
+    /// The servers that cannot be reached through their bypass ports.
+    unreachable: Vec<Difference>,
+    /// The logical replication consumers that remember their positions.
+    consumers: Vec<Difference>,
+}
+
+impl Obstacles {
+    /// An upgrade with `--replace` ends on the old ports in any case. So it forwards despite consumers, and every
+    /// obstacle blocks it.
+    fn decide_for_replacement(self) -> Forwarding {
+        Forwarding {
+            is_enabled: self.unreachable.is_empty(),
+            blockers: [self.unreachable, self.consumers].concat(),
+            remark: None,
+        }
+    }
+
+    /// Any other upgrade proceeds without forwarding if there is an obstacle.
+    fn decide(self) -> Forwarding {
+        let all: Vec<&Difference> = self.unreachable.iter().chain(&self.consumers).collect();
+        let why = (!all.is_empty()).then(|| describe(&all));
+        Forwarding {
+            is_enabled: why.is_none(),
+            blockers: Vec::new(),
+            remark: why.map(|why| {
+                format!("clients must use the new ports, because the old ones are not forwarded: {why}")
+            }),
+        }
+    }
+}
+
 impl UpgradeExecutor<'_> {
-    /// Decides and records whether the coming cutover forwards the ports. Returns that decision, and the obstacles to
-    /// forwarding. Each `Difference` is a named problem to report to the operator.
-    pub(crate) async fn decide_on_forwarding(&self) -> Result<(bool, Vec<Difference>), UpgradeError> {
+    /// Decides and records whether the coming cutover forwards the ports.
+    pub(crate) async fn decide_on_forwarding(&self) -> Result<Forwarding, UpgradeError> {
         if self.state.level < UPGRADE_OPTIONS_LEVEL {
-            return Ok((false, Vec::new()));
+            return Ok(Forwarding::default());
         }
-        let unreachable = self.check_bypass_ports().await?;
-        let consumers = self.consumers_with_positions().await?;
-        // An upgrade with `--replace` ends on the old ports in any case. So it forwards despite logical consumers,
-        // which the operator must accept with `--accept`.
-        let forwards = unreachable.is_empty() && (consumers.is_empty() || self.upgrade.options.replaces);
-        if forwards != self.upgrade.forwards_ports {
-            self.update(UpgradeUpdate::ForwardPorts(forwards)).await?;
+        let obstacles = Obstacles {
+            unreachable: self.check_bypass_ports().await?,
+            consumers: self.consumers_with_positions().await?,
+        };
+        let forwarding = match self.upgrade.options.replaces {
+            true => obstacles.decide_for_replacement(),
+            false => obstacles.decide(),
+        };
+        if forwarding.is_enabled != self.upgrade.forwards_ports {
+            self.update(UpgradeUpdate::ForwardPorts(forwarding.is_enabled))
+                .await?;
         }
-        Ok((forwards, [unreachable, consumers].concat()))
+        Ok(forwarding)
     }
 
     /// Returns a difference for each running server that cannot be reached through its bypass port.
@@ -323,6 +369,26 @@ pub(crate) async fn route_subscriptions(
 mod tests {
     use super::*;
     use agent_core::cluster::Predecessor;
+
+    #[test]
+    fn obstacles_block_only_a_replacement() {
+        let obstacles = |unreachable: usize, consumers: usize| Obstacles {
+            unreachable: vec![Difference::new("port-forwarding:n1", ""); unreachable],
+            consumers: vec![Difference::new("logical-slot:cdc", ""); consumers],
+        };
+        let summary = |it: Forwarding| (it.is_enabled, it.blockers.len(), it.remark.is_some());
+        assert_eq!(summary(obstacles(0, 0).decide()), (true, 0, false));
+        assert_eq!(summary(obstacles(0, 1).decide()), (false, 0, true));
+        assert_eq!(summary(obstacles(1, 0).decide()), (false, 0, true));
+        assert_eq!(
+            summary(obstacles(0, 1).decide_for_replacement()),
+            (true, 1, false)
+        );
+        assert_eq!(
+            summary(obstacles(1, 1).decide_for_replacement()),
+            (false, 2, false)
+        );
+    }
 
     #[test]
     fn earlier_ports_redirect_to_the_serving_cluster() {

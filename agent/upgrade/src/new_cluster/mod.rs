@@ -5,6 +5,7 @@ pub(super) mod cron_jobs;
 mod error;
 pub(super) mod forwarding;
 pub(super) mod inheritance;
+mod leftovers;
 pub(super) mod new_agent;
 pub(super) mod node_file;
 mod self_connections;

@@ -9,13 +9,14 @@
 
 use crate::finish::cleanup;
 use crate::new_cluster::error::NewAgentError;
-use crate::new_cluster::node_file::new_cluster_name;
+use crate::new_cluster::leftovers::{remove_with_siblings, upgrade_state_dirs, was_removed};
+use crate::new_cluster::node_file::{NodeFile, new_cluster_name};
 use crate::{Replaced, Upgrades};
 use agent_core::cluster::{ClusterState, TransferMode, Upgrade, UpgradeCommand, UpgradePhase};
 use agent_fencing::kernel_lease::Redirects;
 use agent_ports::SqlSession;
 use agent_ports::durable;
-use agent_postgres::{Session, Successor, TreeKiller, external_wal_dir, find_binaries, upgrade_role_sql};
+use agent_postgres::{Session, Successor, TreeKiller, find_binaries, upgrade_role_sql};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::io;
@@ -51,6 +52,16 @@ pub enum NewAgentRequest {
     Shutdown(oneshot::Sender<()>),
 }
 
+/// The result of one attempt to bring the new agent into the state that the upgrade requires.
+enum Supervision {
+    /// The attempt must be repeated periodically.
+    Poll,
+    /// There is nothing to do until the cluster state changes.
+    Idle,
+    /// The new agent must replace this one.
+    Moved,
+}
+
 impl Upgrades {
     /// Keeps the new cluster's agent running on this node during an upgrade, and removes the files of aborted upgrades.
     ///
@@ -67,69 +78,23 @@ impl Upgrades {
         let stop_for_requests = stop.clone();
         loop {
             let state = states.borrow_and_update().clone();
-            let active_upgrade = state
-                .upgrade
-                .as_ref()
-                .filter(|upgrade| upgrade.phase != UpgradePhase::Aborting);
-            let is_pg_upgrade_rollback =
-                |upgrade: &&Upgrade| upgrade.transfer.is_some() && upgrade.phase == UpgradePhase::RollingBack;
-            let mut has_moved = false;
-            // Bring the new agent into the state that the upgrade requires. `Ok(true)` means that there is nothing to
-            // poll until the cluster state changes.
-            let work = async {
-                match active_upgrade {
-                    // A rollback after `pg_upgrade` needs the new cluster to stop on every node.
-                    Some(upgrade) if is_pg_upgrade_rollback(&upgrade) => {
-                        stop_agent(agent.take()).await;
-                        self.stop_new_cluster_here(&state, upgrade).await.map(|()| false)
-                    }
-                    // The next upgrade may begin before this node has seen the end of the last one.
-                    Some(_) if !self.aborted_upgrades_here(&state).await?.is_empty() => {
-                        stop_agent(agent.take()).await;
-                        self.remove_aborted_upgrades(&state).await.map(|_| false)
-                    }
-                    // The normal case: keep the new agent running, until it is this node's turn to move.
-                    Some(upgrade) => {
-                        self.ensure_new_agent(&state, upgrade, &mut agent).await?;
-                        if self.is_next_to_move(&state, upgrade).await {
-                            self.stop_for_move(&state, upgrade, agent.take()).await?;
-                            self.record_move(upgrade)
-                                .await
-                                .map_err(NewAgentError::RecordMove)?;
-                            has_moved = true;
-                        }
-                        Ok(false)
-                    }
-                    // There is no upgrade, or it is being aborted. Stop the new agent, and remove what is left.
-                    None => {
-                        stop_agent(agent.take()).await;
-                        match rollback_is_pending(&state) {
-                            true => Ok(false),
-                            false => self.remove_aborted_upgrades(&state).await,
-                        }
-                    }
+            let result = tokio::select! {
+                result = self.manage_new_agent(&state, &mut agent) => result,
+                () = async { drop(stop.wait_for(|stop| *stop).await) } => break,
+            };
+            let is_idle = match result {
+                Ok(Supervision::Moved) => return Err(Replaced),
+                Ok(Supervision::Idle) => true,
+                Ok(Supervision::Poll) => false,
+                Err(why) => {
+                    tracing::warn!(
+                        why = why.to_string(),
+                        "could not manage the new cluster's agent on this node"
+                    );
+                    false
                 }
             };
-            // Run that work. The result is `None` if this agent is told to stop first.
-            let result = tokio::select! {
-                result = work => Some(result),
-                _ = stop.wait_for(|stop| *stop) => None,
-            };
-            let Some(result) = result else {
-                stop_agent(agent).await;
-                return Ok(());
-            };
-            if has_moved {
-                return Err(Replaced);
-            }
-            if let Err(why) = &result {
-                tracing::warn!(
-                    why = why.to_string(),
-                    "could not manage the new cluster's agent on this node"
-                );
-            }
             // Wait for a state change, the next poll, a request for the new agent, or the signal to stop.
-            let is_idle = matches!(result, Ok(true));
             let keep_running = tokio::select! {
                 changed = states.changed() => changed.is_ok(),
                 () = tokio::time::sleep(POLL_INTERVAL), if !is_idle => true,
@@ -137,10 +102,49 @@ impl Upgrades {
                 () = async { drop(stop.wait_for(|stop| *stop).await) } => false,
             };
             if !keep_running {
-                stop_agent(agent).await;
-                return Ok(());
+                break;
             }
         }
+        stop_agent(agent).await;
+        Ok(())
+    }
+
+    /// Brings the new agent into the state that the upgrade requires.
+    async fn manage_new_agent(
+        &self,
+        state: &ClusterState,
+        agent: &mut Option<Child>,
+    ) -> Result<Supervision, NewAgentError> {
+        let active_upgrade = state
+            .upgrade
+            .as_ref()
+            .filter(|upgrade| upgrade.phase != UpgradePhase::Aborting);
+        let Some(upgrade) = active_upgrade else {
+            stop_agent(agent.take()).await;
+            return match rollback_is_pending(state) {
+                true => Ok(Supervision::Poll),
+                false => self.remove_aborted_upgrades(state).await,
+            };
+        };
+        if upgrade.transfer.is_some() && upgrade.phase == UpgradePhase::RollingBack {
+            // A rollback after `pg_upgrade` needs the new cluster to stop on every node.
+            stop_agent(agent.take()).await;
+            self.stop_new_cluster_here(state, upgrade).await?;
+        } else if !self.aborted_upgrades_here(state).await?.is_empty() {
+            // The next upgrade may begin before this node has seen the end of the last one.
+            stop_agent(agent.take()).await;
+            self.remove_aborted_upgrades(state).await?;
+        } else {
+            self.ensure_new_agent(state, upgrade, agent).await?;
+            if self.is_next_to_move(state, upgrade).await {
+                self.stop_for_move(state, upgrade, agent.take()).await?;
+                self.record_move(upgrade)
+                    .await
+                    .map_err(NewAgentError::RecordMove)?;
+                return Ok(Supervision::Moved);
+            }
+        }
+        Ok(Supervision::Poll)
     }
 
     /// Stops the new agent and its server before that agent replaces this one. It shuts the server down as for a
@@ -179,32 +183,8 @@ impl Upgrades {
         };
         if !is_running {
             let (node_file, state, upgrade_copy) = (self.file.clone(), state.clone(), upgrade.clone());
-            // This accesses files and runs binaries, so it needs a blocking thread.
-            let prepared = tokio::task::spawn_blocking(move || {
-                let bin_dir = upgrade_copy.bin_dir.as_deref().map(Path::new);
-                let programs = node_file
-                    .config
-                    .postgres
-                    .as_ref()
-                    .map(|_| find_binaries(bin_dir, upgrade_copy.to));
-                let programs = programs.transpose()?;
-                let config_text = node_file.new_agent_config(&state, &upgrade_copy, programs.as_deref())?;
-                let paths = node_file.paths(upgrade_copy.to);
-                // Refuse to adopt files that no upgrade has created, because an abort would delete them.
-                if let Some(path) = paths.foreign_files().first() {
-                    return Err(NewAgentError::ForeignFile { path: path.clone() });
-                }
-                // An upgrade that already has data here must continue, even if an earlier release chose the volume.
-                if paths.owner().is_none() {
-                    node_file.check_volume(upgrade_copy.to)?;
-                }
-                let dir = paths.state_dir;
-                write_state_dir(&dir, &upgrade_copy.id.0, &config_text)
-                    .and_then(|()| node_file.write_predecessor_info(&state, &upgrade_copy))
-                    .map_err(|error| NewAgentError::file(&dir, error))?;
-                Ok::<_, NewAgentError>(dir)
-            });
-            let dir = prepared.await??;
+            let prepare = move || prepare_state_dir(&node_file, &state, &upgrade_copy);
+            let dir = tokio::task::spawn_blocking(prepare).await??;
             *agent = Some(spawn_agent(&dir.join(CONFIG_FILE)).map_err(NewAgentError::Process)?);
             tracing::info!(
                 version = upgrade.to,
@@ -318,14 +298,14 @@ impl Upgrades {
         let session: &dyn SqlSession = &session;
         let work = async {
             let is_standby: bool = session.rows("SELECT pg_is_in_recovery()").await?.value()?;
-            match (is_standby, upgrade.phase) {
-                (true, _) => Ok(()),
-                (false, UpgradePhase::Finished) => cleanup::drop_role(session).await,
-                (false, UpgradePhase::Building) => {
+            match upgrade.phase {
+                _ if is_standby => Ok(()),
+                UpgradePhase::Finished => cleanup::drop_role(session).await,
+                UpgradePhase::Building => {
                     session.rows(&upgrade_role_sql(upgrade.password.expose())).await?;
                     Ok(())
                 }
-                (false, _) => Ok(()),
+                _ => Ok(()),
             }
         };
         if let Err(why) = work.await {
@@ -351,13 +331,13 @@ impl Upgrades {
         Ok(found.await?)
     }
 
-    /// Kills the servers and removes the files of aborted upgrades. Returns true once nothing is left.
+    /// Kills the servers and removes the files of aborted upgrades. Returns `Idle` once nothing is left.
     ///
     /// An upgrade must be explicitly recorded as aborted. Its absence from the state proves nothing, because the state
     /// may be old. The new agent's child processes may write briefly after it has exited, so removal is repeated until
     /// a pass finds nothing.
-    async fn remove_aborted_upgrades(&self, state: &ClusterState) -> Result<bool, NewAgentError> {
-        let mut is_nothing_left = true;
+    async fn remove_aborted_upgrades(&self, state: &ClusterState) -> Result<Supervision, NewAgentError> {
+        let mut next = Supervision::Idle;
         for (to, _) in self.aborted_upgrades_here(state).await? {
             let paths = self.file.paths(to);
             stop_forwarding(&paths.state_dir).await?;
@@ -369,7 +349,7 @@ impl Upgrades {
                     server.pg_upgrade().discard_successor(&successor).await?;
                 }
                 if remove_with_siblings(&data_dir).await? {
-                    is_nothing_left = false;
+                    next = Supervision::Poll;
                     continue;
                 }
             }
@@ -383,7 +363,7 @@ impl Upgrades {
                 "removed the files of the aborted upgrade from this node"
             );
         }
-        Ok(is_nothing_left)
+        Ok(next)
     }
 }
 
@@ -406,6 +386,37 @@ async fn stop_forwarding(state_dir: &Path) -> Result<(), NewAgentError> {
     let table = Redirects::for_agent(state_dir);
     let removed = tokio::task::spawn_blocking(move || table.set(&[])).await?;
     removed.map_err(NewAgentError::StopForwarding)
+}
+
+/// Checks the new cluster's directories, and writes the new agent's files. Returns its state directory. This accesses
+/// files and runs binaries, so it needs a blocking thread.
+fn prepare_state_dir(
+    node_file: &NodeFile,
+    state: &ClusterState,
+    upgrade: &Upgrade,
+) -> Result<PathBuf, NewAgentError> {
+    let bin_dir = match node_file.config.postgres {
+        Some(_) => Some(find_binaries(
+            upgrade.bin_dir.as_deref().map(Path::new),
+            upgrade.to,
+        )?),
+        None => None,
+    };
+    let config_text = node_file.new_agent_config(state, upgrade, bin_dir.as_deref())?;
+    let paths = node_file.paths(upgrade.to);
+    // Refuse to adopt files that no upgrade has created, because an abort would delete them.
+    if let Some(path) = paths.foreign_files().first() {
+        return Err(NewAgentError::ForeignFile { path: path.clone() });
+    }
+    // An upgrade that already has data here must continue, even if an earlier release chose the volume.
+    if paths.owner().is_none() {
+        node_file.check_volume(upgrade.to)?;
+    }
+    let dir = paths.state_dir;
+    write_state_dir(&dir, &upgrade.id.0, &config_text)
+        .and_then(|()| node_file.write_predecessor_info(state, upgrade))
+        .map_err(|error| NewAgentError::file(&dir, error))?;
+    Ok(dir)
 }
 
 /// Creates the new agent's state directory, marks it as owned by this upgrade, and writes the configuration. Fails if
@@ -497,55 +508,5 @@ async fn stop_agent(agent: Option<Child>) {
     if tokio::time::timeout(EXIT_TIMEOUT, agent.wait()).await.is_err() {
         // If its server is a primary, the separate guard process kills it when its lease expires.
         let _ = agent.kill().await;
-    }
-}
-
-/// Returns the major version and owning upgrade ID of each new state directory in `state_dir`.
-fn upgrade_state_dirs(state_dir: &Path) -> Vec<(u32, String)> {
-    let entries = std::fs::read_dir(state_dir).into_iter().flatten().flatten();
-    let read = |entry: std::fs::DirEntry| {
-        let id = std::fs::read_to_string(entry.path().join(OWNER_FILE)).ok()?;
-        Some((entry.file_name().to_str()?.parse().ok()?, id))
-    };
-    entries.filter_map(read).collect()
-}
-
-/// Removes the data directory and its siblings named `NAME.*`. Returns whether anything was removed.
-async fn remove_with_siblings(data_dir: &Path) -> Result<bool, NewAgentError> {
-    let failed = |error| NewAgentError::file(data_dir, error);
-    let name = format!("{}.", data_dir.file_name().unwrap_or_default().to_string_lossy());
-    let mut siblings = match tokio::fs::read_dir(data_dir.parent().unwrap_or(data_dir)).await {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        siblings => siblings.map_err(failed)?,
-    };
-    let mut removed = false;
-    while let Some(entry) = siblings.next_entry().await.map_err(failed)? {
-        if entry.file_name().to_string_lossy().starts_with(&name) {
-            removed |= remove_path(&entry.path()).await?;
-        }
-    }
-    Ok(remove_path(data_dir).await? | removed)
-}
-
-/// Removes a file or directory, including a data directory's external `pg_wal`. Returns whether it existed.
-async fn remove_path(path: &Path) -> Result<bool, NewAgentError> {
-    if let Some(wal) = external_wal_dir(path) {
-        Box::pin(remove_path(&wal)).await?;
-    }
-    let target = path.to_owned();
-    let removing = tokio::task::spawn_blocking(move || match target.symlink_metadata() {
-        Ok(found) if found.is_dir() => os_account::managed::remove_dir_all(&target),
-        Ok(_) => os_account::managed::remove_file(&target),
-        Err(error) => Err(error),
-    });
-    was_removed(path, removing.await?)
-}
-
-/// Converts the result of a removal into whether `path` existed. A missing path is not an error.
-fn was_removed(path: &Path, removed: io::Result<()>) -> Result<bool, NewAgentError> {
-    match removed {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(NewAgentError::file(path, error)),
     }
 }

@@ -4,7 +4,8 @@
 use crate::cutover::reconcile::SUBSCRIBER_LIMITS;
 use crate::error::UpgradeError;
 use crate::plan::findings::{Severity, check_result};
-use agent_core::catalog::plan;
+use crate::plan::method::Method;
+use agent_core::catalog::{Entry, plan};
 use agent_ports::SqlSession;
 use pg_formats::Lsn;
 use proto::upgrade::Check;
@@ -87,40 +88,63 @@ pub(crate) fn default_parameters(databases: u64, to: u32) -> BTreeMap<String, u6
     all.map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// Runs the capacity checks for the upgrade methods that run both clusters concurrently. `copies_files` is set if the
-/// initial copy is a base backup instead of a copy of the rows.
+/// Runs the capacity checks for the upgrade methods that run both clusters concurrently.
 pub(crate) async fn checks(
     session: &dyn SqlSession,
     parameters: &Parameters,
     scale: ClusterScale,
-    copies_files: bool,
+    method: Method,
 ) -> Result<Vec<Check>, UpgradeError> {
-    // Each block below finds the problems for one check, and the list at the end turns them into results.
-    //
-    // For a rollback, the old cluster must be able to subscribe to every database of the new one. The query returns
-    // each parameter that is too low for that.
-    let sql = SUBSCRIBER_LIMITS.replace("$DATABASES", &scale.databases.to_string());
-    let low_subscriber_limits = session.rows(&sql).await?.read(|row| {
-        let (name, detail): (String, String) = (row.get("name")?, row.get("detail")?);
-        Ok(format!("{name} {detail}"))
-    })?;
+    let low_limits = low_subscriber_limits(session, scale).await?;
+    let locks = lack_of_locks(parameters, scale)?;
+    let memory = lack_of_memory(parameters)?;
+    let retained_wal = excess_of_wal(parameters, scale, wal_rate(session).await?);
+    let result = |entry: &Entry, severity: Severity, finding: Option<String>| {
+        check_result(entry, severity, Vec::from_iter(finding))
+    };
+    Ok(vec![
+        check_result(plan::ROLLBACK_WORKERS, Severity::Block, low_limits),
+        result(plan::LOCKS, Severity::Block, locks),
+        result(plan::MEMORY, Severity::Warn, memory),
+        result(plan::WAL_RATE, Severity::Warn, retained_wal),
+        result(plan::INITIAL_COPY, Severity::Warn, slow_copy(scale, method)),
+    ])
+}
 
-    // `pg_dump` and `CREATE PUBLICATION` lock every table. That may fill three quarters of the lock table, because
-    // applications need the rest. Its size is about `max_locks_per_transaction` times `max_connections`.
+/// For a rollback, the old cluster must be able to subscribe to every database of the new one. Describes each parameter
+/// that is too low for that.
+async fn low_subscriber_limits(
+    session: &dyn SqlSession,
+    scale: ClusterScale,
+) -> Result<Vec<String>, UpgradeError> {
+    let sql = SUBSCRIBER_LIMITS.replace("$DATABASES", &scale.databases.to_string());
+    let mut findings = Vec::new();
+    for row in session.rows(&sql).await? {
+        let (name, detail): (String, String) = (row.get("name")?, row.get("detail")?);
+        findings.push(format!("{name} {detail}"));
+    }
+    Ok(findings)
+}
+
+/// `pg_dump` and `CREATE PUBLICATION` lock every table. That may fill three quarters of the lock table, because
+/// applications need the rest. Its size is about `max_locks_per_transaction` times `max_connections`.
+fn lack_of_locks(parameters: &Parameters, scale: ClusterScale) -> Result<Option<String>, UpgradeError> {
     let connections = parameters.get("max_connections")?.max(1);
-    let needed_locks = (scale.tables * 4 / 3).div_ceil(connections);
-    let current_locks = parameters.get("max_locks_per_transaction")?;
-    let lacks_locks = (current_locks < needed_locks).then(|| {
+    let needed = (scale.tables * 4 / 3).div_ceil(connections);
+    let current = parameters.get("max_locks_per_transaction")?;
+    Ok((current < needed).then(|| {
         format!(
-            "max_locks_per_transaction is {current_locks}, but {} tables need {needed_locks}; run \"pgctl config set \
-             postgres.max_locks_per_transaction={needed_locks}\"",
+            "max_locks_per_transaction is {current}, but {} tables need {needed}; run \"pgctl config set \
+             postgres.max_locks_per_transaction={needed}\"",
             scale.tables
         )
-    });
+    }))
+}
 
-    // The new server allocates its own shared buffers. `shared_buffers` is counted in blocks.
+/// The new server allocates its own shared buffers.
+fn lack_of_memory(parameters: &Parameters) -> Result<Option<String>, UpgradeError> {
     let shared_buffers_bytes = parameters.get("shared_buffers")? * parameters.get("block_size")?;
-    let lacks_memory = match available_memory() {
+    Ok(match available_memory() {
         Some(available) if available >= shared_buffers_bytes => None,
         Some(available) => Some(format!(
             "shared_buffers is {}, and {} are available",
@@ -128,51 +152,37 @@ pub(crate) async fn checks(
             Size(available)
         )),
         None => Some("could not read the available memory".to_owned()),
-    };
+    })
+}
 
-    // Estimate how much WAL the replication slots retain during the initial copy.
-    let wal_bytes_per_second = wal_rate(session).await?;
-    let retained_wal_bytes = wal_bytes_per_second.saturating_mul(scale.bytes / COPY_BYTES_PER_SECOND);
-    // Convert the limit from MiB to bytes. Without a limit, the parameter is -1, which `Parameters` leaves out.
-    let budget = parameters.0.get("max_slot_wal_keep_size").map(|mib| mib << 20);
-    let exceeds_budget = budget
-        .filter(|budget| retained_wal_bytes > *budget)
-        .map(|budget| {
-            format!(
-                "at {} per second, the initial copy may retain {} of WAL; the limit is {}; run \
-                 \"pgctl config set slot_budget_bytes={}\"",
-                Size(wal_bytes_per_second),
-                Size(retained_wal_bytes),
-                Size(budget),
-                retained_wal_bytes.saturating_mul(2)
-            )
-        });
+/// Estimates how much WAL the replication slots retain during the initial copy, and compares that with their limit.
+fn excess_of_wal(parameters: &Parameters, scale: ClusterScale, wal_bytes_per_second: u64) -> Option<String> {
+    // Without a limit, the parameter is -1, which `Parameters` leaves out.
+    let limit_mib = *parameters.0.get("max_slot_wal_keep_size")?;
+    let limit = limit_mib << 20;
+    let retained = wal_bytes_per_second.saturating_mul(scale.bytes / COPY_BYTES_PER_SECOND);
+    (retained > limit).then(|| {
+        format!(
+            "at {} per second, the initial copy may retain {} of WAL; the limit is {}; run \
+             \"pgctl config set slot_budget_bytes={}\"",
+            Size(wal_bytes_per_second),
+            Size(retained),
+            Size(limit),
+            retained.saturating_mul(2)
+        )
+    })
+}
 
-    // Copying rows is slow above 10 GiB, or above 1,000 tables in a database.
-    let is_large = !copies_files && (scale.bytes > 10 << 30 || scale.tables > 1_000);
-    let slow_copy = is_large.then(|| {
+/// Copying rows is slow above 10 GiB, or above 1,000 tables in a database.
+fn slow_copy(scale: ClusterScale, method: Method) -> Option<String> {
+    let is_large = scale.bytes > 10 << 30 || scale.tables > 1_000;
+    (is_large && method == Method::CopyRows).then(|| {
         format!(
             "{} in up to {} tables per database",
             Size(scale.bytes),
             scale.tables
         )
-    });
-
-    Ok(vec![
-        check_result(plan::ROLLBACK_WORKERS, Severity::Block, low_subscriber_limits),
-        check_result(plan::LOCKS, Severity::Block, lacks_locks.into_iter().collect()),
-        check_result(plan::MEMORY, Severity::Warn, lacks_memory.into_iter().collect()),
-        check_result(
-            plan::WAL_RATE,
-            Severity::Warn,
-            exceeds_budget.into_iter().collect(),
-        ),
-        check_result(
-            plan::INITIAL_COPY,
-            Severity::Warn,
-            slow_copy.into_iter().collect(),
-        ),
-    ])
+    })
 }
 
 /// Returns this machine's available memory in bytes. `/proc/meminfo` states it in KiB.
@@ -196,6 +206,19 @@ async fn wal_rate(session: &dyn SqlSession) -> Result<u64, UpgradeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn retained_wal_counts_only_against_a_limit() {
+        // The copy takes 100 seconds.
+        let scale = ClusterScale {
+            bytes: 100 * COPY_BYTES_PER_SECOND,
+            ..ClusterScale::default()
+        };
+        let limited = Parameters([("max_slot_wal_keep_size".to_owned(), 100)].into());
+        assert_eq!(excess_of_wal(&limited, scale, 1 << 20), None);
+        assert!(excess_of_wal(&limited, scale, 2 << 20).is_some());
+        assert_eq!(excess_of_wal(&Parameters(BTreeMap::new()), scale, 2 << 20), None);
+    }
 
     #[test]
     fn new_parameters_scale_and_never_decrease() {

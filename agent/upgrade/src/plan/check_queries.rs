@@ -6,6 +6,7 @@
 
 use crate::cutover::reconcile::MAX_TEMPLATE_BYTES;
 use crate::plan::findings::Severity;
+use crate::plan::method::Method;
 use crate::plan::replica_identities;
 use crate::replication::wal_marker;
 use agent_core::catalog::{Entry, plan};
@@ -24,11 +25,20 @@ pub(crate) struct Check {
     pub entry: &'static Entry,
     pub scope: CheckScope,
     /// The severity of the check if it has findings.
-    pub verdict: Severity,
+    verdict: Severity,
     sql: &'static str,
 }
 
 impl Check {
+    /// Returns the severity of the check's findings.
+    pub fn severity(&self, method: Method) -> Severity {
+        // A file copy would include the subscriptions, which would then run in both clusters.
+        match method == Method::CopyFiles && self.entry == plan::SUBSCRIPTIONS {
+            true => Severity::Block,
+            false => self.verdict,
+        }
+    }
+
     /// Returns the query for an upgrade to major version `to`.
     pub fn query(&self, to: u32) -> String {
         self.sql
@@ -59,12 +69,15 @@ const ALL_TABLES: &str = plan::ALL_TABLES_PUBLICATIONS.id;
 /// The ID of a check that only the `pg_upgrade` method needs. The other methods raise the setting.
 const LOCK_CAPACITY: &str = plan::LOCK_CAPACITY.id;
 
-/// Returns whether the check `id` is needed. `replicates` is false for the `pg_upgrade` method, and `level` is the
-/// protocol version that all agents of the cluster understand.
-pub(crate) fn applies(id: &str, replicates: bool, level: u64) -> bool {
-    (replicates || FOR_PG_UPGRADE.contains(&id))
-        && (id != LOCK_CAPACITY || !replicates)
-        && (id != ALL_TABLES || level < wal_marker::MIN_FEATURE_LEVEL)
+/// Returns whether the check `id` is needed. `level` is the protocol version that all agents of the cluster understand.
+pub(crate) fn applies(id: &str, method: Method, level: u64) -> bool {
+    if !method.replicates() {
+        FOR_PG_UPGRADE.contains(&id)
+    } else if id == ALL_TABLES {
+        level < wal_marker::MIN_FEATURE_LEVEL
+    } else {
+        id != LOCK_CAPACITY
+    }
 }
 
 pub(crate) const CHECKS: &[Check] = &[
@@ -324,9 +337,9 @@ mod tests {
 
     #[test]
     fn all_tables_check_needs_replication_and_outdated_agents() {
-        assert!(applies(ALL_TABLES, true, UPGRADE_LEVEL));
-        assert!(!applies(ALL_TABLES, false, UPGRADE_LEVEL));
-        assert!(!applies(ALL_TABLES, true, FEATURE_LEVEL));
-        assert!(applies("wal-level", true, FEATURE_LEVEL));
+        assert!(applies(ALL_TABLES, Method::CopyRows, UPGRADE_LEVEL));
+        assert!(!applies(ALL_TABLES, Method::Offline, UPGRADE_LEVEL));
+        assert!(!applies(ALL_TABLES, Method::CopyRows, FEATURE_LEVEL));
+        assert!(applies("wal-level", Method::CopyRows, FEATURE_LEVEL));
     }
 }

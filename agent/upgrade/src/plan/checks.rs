@@ -9,6 +9,7 @@ use crate::plan::capacity::{self, ClusterScale, Parameters};
 use crate::plan::check_queries::{CHECKS, Check, CheckScope, applies};
 use crate::plan::disk_space;
 use crate::plan::findings::{Severity, check_result};
+use crate::plan::method::Method;
 use crate::plan::replica_identities;
 use crate::plan::side_by_side;
 use agent_core::catalog::plan;
@@ -23,127 +24,189 @@ use std::path::Path;
 /// Keeps the reply within gRPC's size limit. The next plan suggests the rest.
 const MAX_SUGGESTIONS: usize = 5_000;
 
-/// Runs the checks against the local server, and computes the new cluster's parameters.
-///
-/// `to_major` is the new version. `transfer` is the mode of `pg_upgrade`, or `None` for logical replication. With
-/// `copies_files`, the initial copy is a base backup instead of a copy of the rows. `view` has the latest report of
-/// each node's agent.
-pub(crate) async fn plan(
-    server: &Instance,
-    state: &ClusterState,
-    to_major: u32,
-    bin_dir: Option<&str>,
-    transfer: Option<TransferMode>,
-    copies_files: bool,
-    view: &ClusterView,
-) -> Result<PlanReply, UpgradeError> {
-    let cluster_session = open(server, "postgres").await?;
-    let mut results = vec![
-        check_new_version(server, to_major, bin_dir, transfer.is_none()).await,
-        check_agents(state),
-        check_in_progress(state),
-        side_by_side::check_watchdog(state, view),
-    ];
-    // List the databases with their total size, and check their extensions.
-    let databases = format!(
-        "SELECT datname, pg_database_size(oid) AS bytes FROM pg_database \
-         WHERE datallowconn AND NOT datistemplate AND {VALID_DATABASE} ORDER BY oid"
-    );
-    let mut bytes = 0;
-    let mut database_names: Vec<String> = Vec::new();
-    for row in cluster_session.rows(&databases).await? {
-        // A database that was dropped meanwhile has no size.
-        if let Some(size) = row.get::<Option<u64>>("bytes")? {
-            bytes += size;
-            database_names.push(row.get("datname")?);
+/// Plans an upgrade of the local server's cluster.
+pub(crate) struct Planner<'a> {
+    pub server: &'a Instance,
+    pub state: &'a ClusterState,
+    /// The latest report of each node's agent.
+    pub view: &'a ClusterView,
+    /// The new major version.
+    pub to: u32,
+    pub bin_dir: Option<&'a str>,
+    pub method: Method,
+    /// The mode of `pg_upgrade` in the offline method.
+    pub transfer: Option<TransferMode>,
+}
+
+/// The databases that applications can use.
+#[derive(Default)]
+struct Databases {
+    names: Vec<String>,
+    /// Their total size.
+    bytes: u64,
+}
+
+impl Databases {
+    async fn read(session: &dyn SqlSession) -> Result<Databases, UpgradeError> {
+        let sql = format!(
+            "SELECT datname, pg_database_size(oid) AS bytes FROM pg_database \
+             WHERE datallowconn AND NOT datistemplate AND {VALID_DATABASE} ORDER BY oid"
+        );
+        let mut databases = Databases::default();
+        for row in session.rows(&sql).await? {
+            // A database that was dropped meanwhile has no size.
+            if let Some(bytes) = row.get::<Option<u64>>("bytes")? {
+                databases.bytes += bytes;
+                databases.names.push(row.get("datname")?);
+            }
         }
+        Ok(databases)
     }
-    if let Ok(new_bin_dir) = find_bin_dir(bin_dir, to_major).await {
-        results.push(check_extensions(server, &new_bin_dir, &database_names).await?);
-    }
-    // Check the disk space for the part of the data that is not in a tablespace.
-    let tablespaces = "SELECT coalesce(sum(pg_tablespace_size(oid)), 0) FROM pg_tablespace WHERE pg_tablespace_location(oid) <> ''";
-    let tablespaces: u64 = cluster_session.rows(tablespaces).await?.value()?;
-    let data_dir_bytes = bytes.saturating_sub(tablespaces);
-    results.push(check_result(
-        plan::ROOM,
-        Severity::Warn,
-        disk_space::check_space(state, view, data_dir_bytes, transfer),
-    ));
-    // Run the single-query checks: first those of the cluster, then those of each database.
-    let is_applicable = |check: &&Check| applies(check.entry.id, transfer.is_none(), state.level);
-    let mut checks: Vec<(&Check, Vec<String>)> = CHECKS
-        .iter()
-        .filter(is_applicable)
-        .map(|it| (it, Vec::new()))
-        .collect();
-    for (check, findings) in checks
-        .iter_mut()
-        .filter(|(it, _)| it.scope == CheckScope::Cluster)
-    {
-        *findings = query_findings(cluster_session.as_ref(), &check.query(to_major)).await?;
-    }
-    let mut scale = ClusterScale {
-        databases: database_names.len() as u64,
-        bytes,
-        ..ClusterScale::default()
-    };
-    for name in &database_names {
-        let session = open(server, name).await?;
-        for (check, findings) in checks
-            .iter_mut()
-            .filter(|(it, _)| it.scope == CheckScope::Database)
+}
+
+impl Planner<'_> {
+    /// Runs the checks, and computes the new cluster's parameters.
+    pub async fn plan(&self) -> Result<PlanReply, UpgradeError> {
+        let (server, state) = (self.server, self.state);
+        let session = open(server, "postgres").await?;
+        let session: &dyn SqlSession = session.as_ref();
+        let mut checks = vec![
+            self.check_new_version().await,
+            check_agents(state),
+            check_in_progress(state),
+            side_by_side::check_watchdog(state, self.view),
+        ];
+        let databases = Databases::read(session).await?;
+        if let Ok(new_bin_dir) = find_bin_dir(self.bin_dir, self.to).await {
+            checks.push(check_extensions(server, &new_bin_dir, &databases.names).await?);
+        }
+        checks.push(self.check_disk_space(session, databases.bytes).await?);
+        checks.extend(self.run_check_queries(session, &databases.names).await?);
+        if self.method.runs_pg_upgrade()
+            && let Some(blocker) = check_invalid_databases(session).await?
         {
-            let found = query_findings(session.as_ref(), &check.query(to_major)).await?;
-            findings.extend(found.into_iter().map(|line| format!("{name}: {line}")));
+            // A check appears once, so this replaces its warnings.
+            checks.retain(|check| check.id != blocker.id);
+            checks.push(blocker);
         }
-        // Track the largest number of user tables and relations (OIDs from 16384 upward) in any database.
-        for (max_count, relkind_condition) in [
-            (&mut scale.tables, "IN ('r', 'p')"),
-            (&mut scale.relations, "IS NOT NULL"),
-        ] {
-            let sql =
-                format!("SELECT count(*) FROM pg_class WHERE oid >= 16384 AND relkind {relkind_condition}");
-            let count: u64 = session.rows(&sql).await?.value()?;
-            *max_count = count.max(*max_count);
-        }
-    }
-    // Turn the findings of each query into a result.
-    for (check, findings) in checks {
-        let severity = match copies_files && check.entry == plan::SUBSCRIPTIONS {
-            // A file copy would include the subscriptions, which would then run in both clusters.
-            true => Severity::Block,
-            false => check.verdict,
+        checks.extend(side_by_side::checks(server, state, self.to, self.method).await?);
+        let mut reply = PlanReply {
+            checks,
+            bytes: databases.bytes,
+            ..PlanReply::default()
         };
-        results.push(check_result(check.entry, severity, findings));
+        if self.method.replicates() {
+            self.plan_replication(session, &databases, &mut reply).await?;
+        }
+        Ok(reply)
     }
-    if (transfer.is_some() || copies_files)
-        && let Some(blocker) = check_invalid_databases(cluster_session.as_ref()).await?
-    {
-        results.retain(|result| result.id != blocker.id);
-        results.push(blocker);
+
+    async fn check_new_version(&self) -> Found {
+        let to = self.to;
+        // `server_version_num` is, for example, 160004 for version 16.4.
+        let current_major = self.server.version_num() / 10_000;
+        let mut findings = Vec::new();
+        if to <= current_major {
+            findings.push(format!(
+                "the cluster runs version {current_major}, and version {to} is not newer"
+            ));
+        } else if !agent_postgres::SUPPORTED_MAJORS.contains(&to) {
+            findings.push(format!("this agent does not support PostgreSQL {to}"));
+        } else if self.method.replicates() && to < 15 {
+            findings.push(format!(
+                "PostgreSQL {to} does not report the errors of a subscription; upgrade to 15 or later"
+            ));
+        } else if let Err(why) = find_bin_dir(self.bin_dir, to).await {
+            findings.push(why.to_string());
+        }
+        check_result(plan::NEW_VERSION, Severity::Block, findings)
     }
-    results.extend(side_by_side::checks(server, state, to_major, transfer.is_none()).await?);
-    let mut reply = PlanReply {
-        bytes,
-        ..PlanReply::default()
-    };
-    // With logical replication, also check the capacity for it, and compute the new cluster's parameters and `initdb`
-    // options.
-    if transfer.is_none() {
-        results.push(check_schema_versions(server, &database_names).await?);
-        reply.suggested_statements = suggest_identities(server, &database_names, to_major).await?;
-        let parameters = Parameters::read(cluster_session.as_ref()).await?;
-        results.extend(capacity::checks(cluster_session.as_ref(), &parameters, scale, copies_files).await?);
-        reply.parameters = parameters.for_new_servers(scale, to_major)?.into_iter().collect();
-        reply.initdb_options = server.pg_upgrade().matching_initdb_options(to_major).await?;
+
+    /// Checks the disk space for the part of the databases' `bytes` that is not in a tablespace.
+    async fn check_disk_space(&self, session: &dyn SqlSession, bytes: u64) -> Result<Found, UpgradeError> {
+        let sql = "SELECT coalesce(sum(pg_tablespace_size(oid)), 0) FROM pg_tablespace \
+                   WHERE pg_tablespace_location(oid) <> ''";
+        let tablespace_bytes: u64 = session.rows(sql).await?.value()?;
+        let data_dir_bytes = bytes.saturating_sub(tablespace_bytes);
+        let findings = disk_space::check_space(self.state, self.view, data_dir_bytes, self.transfer);
+        Ok(check_result(plan::ROOM, Severity::Warn, findings))
+    }
+
+    /// Runs the checks that are a single query: first those of the cluster, then those of each database.
+    async fn run_check_queries(
+        &self,
+        cluster_session: &dyn SqlSession,
+        databases: &[String],
+    ) -> Result<Vec<Found>, UpgradeError> {
+        let mut checks: Vec<(&Check, Vec<String>)> = CHECKS
+            .iter()
+            .filter(|check| applies(check.entry.id, self.method, self.state.level))
+            .map(|check| (check, Vec::new()))
+            .collect();
+        for (check, findings) in &mut checks {
+            if check.scope == CheckScope::Cluster {
+                *findings = query_findings(cluster_session, &check.query(self.to)).await?;
+            }
+        }
+        for database in databases {
+            let session = open(self.server, database).await?;
+            for (check, findings) in &mut checks {
+                if check.scope == CheckScope::Database {
+                    let found = query_findings(session.as_ref(), &check.query(self.to)).await?;
+                    findings.extend(found.into_iter().map(|line| format!("{database}: {line}")));
+                }
+            }
+        }
+        let results = checks
+            .into_iter()
+            .map(|(check, findings)| check_result(check.entry, check.severity(self.method), findings));
+        Ok(results.collect())
+    }
+
+    /// Adds what only logical replication needs to `reply`: more checks, the suggested replica identities, and the new
+    /// cluster's parameters and `initdb` options.
+    async fn plan_replication(
+        &self,
+        session: &dyn SqlSession,
+        databases: &Databases,
+        reply: &mut PlanReply,
+    ) -> Result<(), UpgradeError> {
+        let server = self.server;
+        reply
+            .checks
+            .push(check_schema_versions(server, &databases.names).await?);
+        reply.suggested_statements = suggest_identities(server, &databases.names, self.to).await?;
+        let scale = measure_scale(server, databases).await?;
+        let parameters = Parameters::read(session).await?;
+        reply
+            .checks
+            .extend(capacity::checks(session, &parameters, scale, self.method).await?);
+        reply.parameters = parameters.for_new_servers(scale, self.to)?.into_iter().collect();
+        reply.initdb_options = server.pg_upgrade().matching_initdb_options(self.to).await?;
         // Drop the old cluster's checksum option, because copying rows is an opportunity to enable data checksums.
         reply
             .initdb_options
             .retain(|option| !option.ends_with("data-checksums"));
+        Ok(())
     }
-    reply.checks = results;
-    Ok(reply)
+}
+
+async fn measure_scale(server: &Instance, databases: &Databases) -> Result<ClusterScale, UpgradeError> {
+    let mut scale = ClusterScale {
+        databases: databases.names.len() as u64,
+        bytes: databases.bytes,
+        ..ClusterScale::default()
+    };
+    // OIDs from 16384 upward belong to user objects.
+    let sql = "SELECT count(*) FILTER (WHERE relkind IN ('r', 'p')) AS tables, count(*) AS relations \
+               FROM pg_class WHERE oid >= 16384";
+    for database in &databases.names {
+        let session = open(server, database).await?;
+        let counts = session.rows(sql).await?.one()?;
+        scale.tables = scale.tables.max(counts.get::<u64>("tables")?);
+        scale.relations = scale.relations.max(counts.get::<u64>("relations")?);
+    }
+    Ok(scale)
 }
 
 /// Opens a session in `database`, with a statement timeout of 30 seconds.
@@ -166,31 +229,12 @@ async fn check_invalid_databases(session: &dyn SqlSession) -> Result<Option<Foun
          WHERE NOT ({VALID_DATABASE}) ORDER BY oid"
     );
     let findings = query_findings(session, &sql).await?;
-    let hint = "An interrupted DROP DATABASE has left these databases unusable. pg_upgrade fails until they are dropped.";
+    let hint =
+        "pg_upgrade fails while an interrupted DROP DATABASE has left a database invalid. Drop each one.";
     Ok((!findings.is_empty()).then(|| Found {
         next: hint.to_owned(),
         ..check_result(plan::CLOSED_DATABASES, Severity::Block, findings)
     }))
-}
-
-async fn check_new_version(server: &Instance, to: u32, bin_dir: Option<&str>, replicates: bool) -> Found {
-    // `server_version_num` is, for example, 160004 for version 16.4.
-    let current_major = server.version_num() / 10_000;
-    let mut findings = Vec::new();
-    if to <= current_major {
-        findings.push(format!(
-            "the cluster runs version {current_major}, and version {to} is not newer"
-        ));
-    } else if !agent_postgres::SUPPORTED_MAJORS.contains(&to) {
-        findings.push(format!("this agent does not support PostgreSQL {to}"));
-    } else if replicates && to < 15 {
-        findings.push(format!(
-            "PostgreSQL {to} does not report the errors of a subscription; upgrade to 15 or later"
-        ));
-    } else if let Err(why) = find_bin_dir(bin_dir, to).await {
-        findings.push(why.to_string());
-    }
-    check_result(plan::NEW_VERSION, Severity::Block, findings)
 }
 
 /// Checks that the new version has the extensions that are in use.

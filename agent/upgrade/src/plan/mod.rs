@@ -8,6 +8,7 @@ pub(super) mod directories;
 pub(super) mod disk_space;
 pub(super) mod findings;
 pub(super) mod login_block;
+pub(super) mod method;
 pub(super) mod port_offset;
 pub(super) mod preflight;
 pub(super) mod rehearsal;

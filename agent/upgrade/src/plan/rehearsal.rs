@@ -10,6 +10,7 @@ use crate::cutover::reconcile::{
 use crate::endpoint::Endpoint;
 use crate::error::UpgradeError;
 use crate::plan::findings::{Severity, check_result};
+use crate::plan::method::Method;
 use crate::replication::schema::{self, REHEARSAL_LOCK_TIMEOUT, SchemaCopy};
 use crate::{Upgrades, find_bin_dir};
 use agent_core::catalog::plan;
@@ -20,15 +21,6 @@ use std::collections::BTreeMap;
 
 /// Serializes rehearsals, because they share one directory.
 static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-
-/// How the data reaches the new cluster.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Method {
-    CopyRows,
-    CopyFiles,
-    /// `pg_upgrade` converts the stopped primary.
-    Offline,
-}
 
 pub(crate) struct Rehearsal {
     pub server: Instance,
@@ -96,7 +88,7 @@ impl Rehearsal {
 
     async fn rehearse(&self, trial: &mut TrialServer) -> Result<Prediction, UpgradeError> {
         // `pg_upgrade` loads an unedited dump in binary upgrade mode, which keeps extensions at their old versions.
-        let is_binary = self.method != Method::CopyRows;
+        let is_binary = self.method.runs_pg_upgrade();
         let mut options = vec![REHEARSAL_LOCK_TIMEOUT];
         if is_binary {
             options.extend(["--binary-upgrade", "--quote-all-identifiers", "--no-tablespaces"]);
@@ -218,20 +210,15 @@ impl Prediction {
 }
 
 impl Upgrades {
-    /// Rehearses an upgrade to major version `to` for a plan. `transfer` and `copies_files` select the method.
+    /// Rehearses an upgrade to major version `to` for a plan. `transfer` is set for the offline method.
     pub(crate) async fn rehearse(
         &self,
         to: u32,
         bin_dir: Option<String>,
         minimums: BTreeMap<String, u64>,
         transfer: Option<TransferMode>,
-        copies_files: bool,
+        method: Method,
     ) -> [Check; 2] {
-        let method = match (transfer, copies_files) {
-            (Some(_), _) => Method::Offline,
-            (None, true) => Method::CopyFiles,
-            (None, false) => Method::CopyRows,
-        };
         let prediction = async {
             let paths = self.file.paths(to);
             let rehearsal = Rehearsal {
@@ -245,7 +232,7 @@ impl Upgrades {
                 },
                 method,
                 minimums,
-                checks_compatibility: method != Method::CopyRows,
+                checks_compatibility: method.runs_pg_upgrade(),
             };
             Ok::<_, UpgradeError>(rehearsal.run().await)
         };

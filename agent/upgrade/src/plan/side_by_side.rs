@@ -8,6 +8,7 @@ use crate::error::UpgradeError;
 use crate::executor::UpgradeExecutor;
 use crate::new_cluster::cron_jobs::HAS_JOBS_SQL;
 use crate::plan::findings::{Severity, check_result};
+use crate::plan::method::Method;
 use crate::primary::Primary;
 use agent_core::catalog::plan;
 use agent_core::cluster::{ClusterState, UPGRADE_OPTIONS_LEVEL};
@@ -170,12 +171,12 @@ async fn inspect(server: &Instance, state: &ClusterState, to: u32) -> Result<Fin
     Ok(found)
 }
 
-/// Returns the checks for `plan`. Unless the upgrade `replicates`, only one cluster runs at a time.
+/// Returns the checks for `plan`. With the offline method, only one cluster runs at a time.
 pub(super) async fn checks(
     server: &Instance,
     state: &ClusterState,
     to: u32,
-    replicates: bool,
+    method: Method,
 ) -> Result<Vec<Check>, UpgradeError> {
     let found = inspect(server, state, to).await?;
     let lines = |all: Vec<Finding>| {
@@ -189,7 +190,7 @@ pub(super) async fn checks(
         lines(found.connections),
     )];
     checks.push(check_result(plan::DBLINK, Severity::Warn, lines(found.dblink)));
-    if replicates {
+    if method.replicates() {
         checks.push(check_result(plan::JOBS, Severity::Block, lines(found.jobs)));
         checks.push(check_result(
             plan::LOGIN_BLOCK,

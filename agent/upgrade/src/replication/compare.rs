@@ -6,8 +6,6 @@
 //!
 //! * A short lock gives both servers equivalent snapshots, and a scan of those is conclusive.
 //! * If the lock is not available, the scans are repeated until each bucket has been seen equal at least once.
-//!
-//! `wait_for_marker` waits until the subscriber has every commit so far.
 
 use crate::Upgrades;
 use crate::error::UpgradeError;
@@ -19,7 +17,7 @@ use agent_postgres::Session;
 use pg_client::catalog::Database;
 use pg_client::{Row, RowError};
 use proto::upgrade::{CompareReply, ComparedTable};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// The comparison ends after this many rounds in a row in which no further bucket was seen equal.
@@ -63,6 +61,23 @@ impl Checksum {
 
 /// The checksum of each bucket that has rows.
 type Buckets = BTreeMap<String, Checksum>;
+
+/// One scan of a table on both clusters.
+struct Scan {
+    publisher: Buckets,
+    subscriber: Buckets,
+}
+
+impl Scan {
+    fn differs_in(&self, bucket: &str) -> bool {
+        self.publisher.get(bucket) != self.subscriber.get(bucket)
+    }
+
+    fn differing_buckets(&self) -> BTreeSet<String> {
+        let all = self.publisher.keys().chain(self.subscriber.keys());
+        all.filter(|bucket| self.differs_in(bucket)).cloned().collect()
+    }
+}
 
 /// Compares the table that comes after `after_table` of `after_database` and, with `batch`, further ones of its
 /// database. Empty names start with the first table. Returns `None` after the last table.
@@ -140,17 +155,21 @@ async fn compare_batch(
         return Ok(results);
     }
     let (from, to) = tokio::try_join!(publisher.open(&database.name), subscriber.open(&database.name))?;
+    let comparer = Comparer {
+        publisher,
+        subscriber,
+        database,
+        from,
+        to,
+    };
     // Values are compared as text, so both versions must format them identically.
     let formats =
         pg_client::settings::set_local(&[pg_client::settings::Group::Output]).replace("SET LOCAL", "SET");
-    tokio::try_join!(
-        query_without_timeout(&from, &formats),
-        query_without_timeout(&to, &formats)
-    )?;
-    wait_for_marker(&from, &to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
+    comparer.execute_on_both(&formats).await?;
+    comparer.catch_up(CATCH_UP_TIMEOUT).await?;
     let begun = Instant::now();
     for name in tables {
-        let compared = compare_table((publisher, &from), (subscriber, &to), database, &name).await?;
+        let compared = comparer.compare_table(&name).await?;
         results.push(ComparedTable {
             table: name,
             rows: compared.rows,
@@ -184,108 +203,104 @@ async fn tables_after(
     Ok(rows.values()?)
 }
 
-/// Starts a transaction on both servers in which `table` has the same rows, if replication is correct.
-///
-/// A third session blocks writes to the table on the publisher. Once the subscriber has caught up, both servers take
-/// their snapshots, and the lock is released.
-async fn take_matching_snapshots(
-    publisher: &Primary,
-    (from, to): (&Session, &Session),
-    database: &Database,
-    table: &str,
-) -> Result<(), UpgradeError> {
-    let locker = publisher.open(&database.name).await?;
-    // The server releases the lock even if this agent stalls.
-    let limit_ms = LOCK_TIMEOUT.as_millis();
-    let lock = format!(
-        "SET lock_timeout = {limit_ms}; SET idle_in_transaction_session_timeout = {}; BEGIN; LOCK ONLY {table} IN SHARE MODE",
-        2 * limit_ms
-    );
-    query_without_timeout(&locker, &lock).await?;
-    wait_for_marker(from, to, database, MarkerKind::Comparison, LOCK_TIMEOUT).await?;
-    let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
-    tokio::try_join!(
-        query_without_timeout(from, snapshot),
-        query_without_timeout(to, snapshot)
-    )?;
-    // Success proves that the lock was held until now.
-    query_without_timeout(&locker, "COMMIT").await.map(drop)
+/// Compares the tables of one database.
+struct Comparer<'a> {
+    publisher: &'a Primary,
+    subscriber: &'a Primary,
+    database: &'a Database,
+    /// The session on the publisher.
+    from: Session,
+    /// The session on the subscriber.
+    to: Session,
 }
 
-/// Scans `table` on both clusters in rounds, until every bucket has been seen equal, a scan is conclusive, or the
-/// rounds make no more progress. Each cluster is given as its primary and an open session to it.
-async fn compare_table(
-    (publisher, from): (&Primary, &Session),
-    (subscriber, to): (&Primary, &Session),
-    database: &Database,
-    table: &str,
-) -> Result<TableComparison, UpgradeError> {
-    let sql = checksum_query(from, table).await?;
-    // The buckets that have not been seen equal yet. `None` means that the next scan considers all buckets.
-    let mut unmatched: Option<Vec<String>> = None;
-    let mut rows = 0;
-    let mut idle_rounds = 0;
-    while idle_rounds < MAX_IDLE_ROUNDS {
-        // From the second round on, first let the subscriber catch up.
-        if unmatched.is_some() {
+impl Comparer<'_> {
+    /// Scans `table` in rounds, until every bucket has been seen equal, a scan is conclusive, or the rounds make no
+    /// more progress.
+    async fn compare_table(&self, table: &str) -> Result<TableComparison, UpgradeError> {
+        let sql = checksum_query(&self.from, table).await?;
+        let mut scan = self.scan(&sql).await?;
+        let mut never_equal = scan.differing_buckets();
+        let mut idle_rounds = 1;
+        while !never_equal.is_empty() && idle_rounds < MAX_IDLE_ROUNDS {
             tokio::time::sleep(ROUND_INTERVAL).await;
-            wait_for_marker(from, to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
-        }
-        // From the second round on, try to get matching snapshots. One scan of those is conclusive.
-        let has_matching_snapshots = unmatched.is_some()
-            && take_matching_snapshots(publisher, (from, to), database, table)
-                .await
-                .is_ok();
-        if has_matching_snapshots {
-            // The conclusive scan replaces the results of earlier rounds, so it considers all buckets again.
-            unmatched = None;
-        } else if unmatched.is_some() {
-            // The failed attempt may have left transactions open.
-            tokio::try_join!(
-                query_without_timeout(from, "ROLLBACK"),
-                query_without_timeout(to, "ROLLBACK")
-            )?;
-        }
-        // Scan both clusters, and then release the snapshots, if any.
-        let (publisher_buckets, subscriber_buckets) =
-            tokio::try_join!(buckets(publisher, from, &sql), buckets(subscriber, to, &sql))?;
-        if has_matching_snapshots {
-            tokio::try_join!(
-                query_without_timeout(from, "ROLLBACK"),
-                query_without_timeout(to, "ROLLBACK")
-            )?;
-        }
-        rows = publisher_buckets.values().map(|checksum| checksum.rows).sum();
-        // Keep the buckets that still differ.
-        let differs = |bucket: &&String| publisher_buckets.get(*bucket) != subscriber_buckets.get(*bucket);
-        let still_unmatched: Vec<String> = match &unmatched {
-            Some(unmatched) => unmatched.iter().filter(differs).cloned().collect(),
-            None => {
-                let mut all: Vec<&String> = publisher_buckets
-                    .keys()
-                    .chain(subscriber_buckets.keys())
-                    .collect();
-                all.sort();
-                all.dedup();
-                all.into_iter().filter(differs).cloned().collect::<Vec<_>>()
+            self.catch_up(CATCH_UP_TIMEOUT).await?;
+            if self.take_matching_snapshots(table).await.is_ok() {
+                // This scan is conclusive, and replaces the results of earlier rounds.
+                scan = self.scan(&sql).await?;
+                self.execute_on_both("ROLLBACK").await?;
+                never_equal = scan.differing_buckets();
+                break;
             }
-        };
-        // Stop once all buckets match, or after a conclusive scan. A round is idle unless it has matched another
-        // bucket.
-        let done = still_unmatched.is_empty() || has_matching_snapshots;
-        let progressed = unmatched
-            .as_ref()
-            .is_some_and(|unmatched| still_unmatched.len() < unmatched.len());
-        idle_rounds = if progressed { 0 } else { idle_rounds + 1 };
-        unmatched = Some(still_unmatched);
-        if done {
-            break;
+            // The failed attempt may have left transactions open.
+            self.execute_on_both("ROLLBACK").await?;
+            scan = self.scan(&sql).await?;
+            let before = never_equal.len();
+            never_equal.retain(|bucket| scan.differs_in(bucket));
+            idle_rounds = if never_equal.len() < before {
+                0
+            } else {
+                idle_rounds + 1
+            };
         }
+        Ok(TableComparison {
+            rows: scan.publisher.values().map(|checksum| checksum.rows).sum(),
+            differing: never_equal.len(),
+        })
     }
-    Ok(TableComparison {
-        rows,
-        differing: unmatched.map_or(0, |unmatched| unmatched.len()),
-    })
+
+    /// Starts a transaction on both servers in which `table` has the same rows, if replication is correct.
+    ///
+    /// A third session blocks writes to the table on the publisher. Once the subscriber has caught up, both servers
+    /// take their snapshots, and the lock is released.
+    async fn take_matching_snapshots(&self, table: &str) -> Result<(), UpgradeError> {
+        let locker = self.publisher.open(&self.database.name).await?;
+        // The server releases the lock even if this agent stalls.
+        let limit_ms = LOCK_TIMEOUT.as_millis();
+        let lock = format!(
+            "SET lock_timeout = {limit_ms}; SET idle_in_transaction_session_timeout = {}; BEGIN; \
+             LOCK ONLY {table} IN SHARE MODE",
+            2 * limit_ms
+        );
+        query_without_timeout(&locker, &lock).await?;
+        self.catch_up(LOCK_TIMEOUT).await?;
+        self.execute_on_both("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+            .await?;
+        // Success proves that the lock was held until now.
+        query_without_timeout(&locker, "COMMIT").await.map(drop)
+    }
+
+    /// Runs `sql`, the result of `checksum_query`, on both clusters.
+    async fn scan(&self, sql: &str) -> Result<Scan, UpgradeError> {
+        let (publisher, subscriber) = tokio::try_join!(
+            buckets(self.publisher, &self.from, sql),
+            buckets(self.subscriber, &self.to, sql)
+        )?;
+        Ok(Scan {
+            publisher,
+            subscriber,
+        })
+    }
+
+    /// Waits until the subscriber has every commit so far.
+    async fn catch_up(&self, timeout: Duration) -> Result<(), UpgradeError> {
+        wait_for_marker(
+            &self.from,
+            &self.to,
+            self.database,
+            MarkerKind::Comparison,
+            timeout,
+        )
+        .await
+    }
+
+    async fn execute_on_both(&self, sql: &str) -> Result<(), UpgradeError> {
+        tokio::try_join!(
+            query_without_timeout(&self.from, sql),
+            query_without_timeout(&self.to, sql)
+        )?;
+        Ok(())
+    }
 }
 
 /// Builds the query that computes the buckets. It uses the primary key if there is one, so that an updated row stays in
@@ -319,4 +334,19 @@ async fn buckets(server: &Primary, session: &Session, sql: &str) -> Result<Bucke
         buckets.insert(row.get("bucket")?, Checksum::from_row(&row)?);
     }
     Ok(buckets)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bucket_differs_if_its_checksum_does_or_one_cluster_lacks_it() {
+        let bucket = |name: &str, hash_sum| (name.to_owned(), Checksum { rows: 1, hash_sum });
+        let scan = Scan {
+            publisher: [bucket("00", 1), bucket("01", 1), bucket("02", 1)].into(),
+            subscriber: [bucket("00", 1), bucket("01", 2), bucket("03", 1)].into(),
+        };
+        assert_eq!(Vec::from_iter(scan.differing_buckets()), ["01", "02", "03"]);
+    }
 }

@@ -8,11 +8,10 @@ use crate::executor::UpgradeExecutor;
 use crate::primary::{Primary, fetch_new_cluster};
 use crate::replication::continuity::lost_commits_since;
 use crate::replication::schema;
-use crate::replication::{self, ReplicationLink, SubscriptionStart};
-use pg_client::catalog::Database;
-
+use crate::replication::{self, ReplicationLink, SubscriptionStart, slots};
 use agent_core::cluster::UpgradeRequest;
 use agent_postgres::{ConversionProgress, PgError, Successor};
+use pg_client::catalog::Database;
 use pg_formats::Lsn;
 
 impl UpgradeExecutor<'_> {
@@ -50,7 +49,7 @@ impl UpgradeExecutor<'_> {
         self.server.pg_upgrade().begin_successor(successor).await?;
         let checked = self.server.pg_upgrade().check_successor(successor).await;
         checked.map_err(UpgradeError::Preparation)?;
-        self.set_status("copying the data files", false, None).await;
+        self.set_status("copying the data files").await;
         self.server.pg_upgrade().take_upgrade_copy(successor).await?;
         let databases = self.databases(&old).await?;
         let end = loop {
@@ -63,8 +62,7 @@ impl UpgradeExecutor<'_> {
                 result => break result?,
             }
         };
-        self.set_status("converting the copy with pg_upgrade", false, None)
-            .await;
+        self.set_status("converting the copy with pg_upgrade").await;
         let classify = |error| match error {
             PgError::TempServer(_) | PgError::StartFailed { .. } | PgError::Program { .. } => {
                 UpgradeError::FileCopyUnusable(error)
@@ -93,12 +91,12 @@ impl UpgradeExecutor<'_> {
             // synchronization slots to name after it.
             self.freeze_schema(&session, "0").await?;
             replication::publish(&session).await?;
-            replication::drop_slot(&session, database).await?;
-            end = end.max(replication::create_initial_slot(&session, database).await?);
+            slots::drop_slot(&session, database).await?;
+            end = end.max(slots::create_initial_slot(&session, database).await?);
         }
         for database in databases {
             let session = old.open(&database.name).await?;
-            replication::advance_slot_to(&session, database, end).await?;
+            slots::advance_slot_to(&session, database, end).await?;
             // Write WAL beyond the target, or the copy's recovery would wait for it.
             replication::execute_sql(
                 &session,

@@ -19,15 +19,23 @@ const LOG_TAIL: &str = "SELECT encode(pg_read_binary_file(file, greatest((pg_sta
 pub(super) const WORKER_ERRORS: &str = "s.apply_error_count \
     + coalesce(to_jsonb(s) ->> 'sync_table_error_count', to_jsonb(s) ->> 'sync_error_count')::bigint";
 
+/// The direction of replication.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Flow {
+    /// From the old cluster to the new one.
+    Forward,
+    /// From the new cluster to the old one, which allows a rollback after the cutover.
+    Reverse,
+}
+
 impl UpgradeExecutor<'_> {
     /// Records the upgrade's health, and returns an error while replication is failing. `from` is the publisher, and
-    /// `to` is the subscriber. `is_reverse` means that the old cluster is the subscriber, as it is after the cutover to
-    /// allow a rollback.
+    /// `to` is the subscriber.
     pub(crate) async fn report_health(
         &self,
         (from, to): (&Primary, &Primary),
         status: ReplicationStatus,
-        is_reverse: bool,
+        flow: Flow,
     ) -> Result<(), UpgradeError> {
         let failure = match status {
             ReplicationStatus::Current => None,
@@ -38,14 +46,14 @@ impl UpgradeExecutor<'_> {
         super::wal_senders::update_bypass(&publisher).await?;
         self.record_health(UpgradeHealth {
             lag_bytes: lag_bytes(&publisher).await?,
-            can_roll_back: is_reverse.then_some(error.is_none()),
+            can_roll_back: (flow == Flow::Reverse).then_some(error.is_none()),
             error,
         })
         .await;
         // Pause the upgrade if the same table keeps failing on its way to the new cluster.
         let table_error = failure
             .as_ref()
-            .filter(|it| matches!(it, UpgradeError::TableReplication { .. }) && !is_reverse);
+            .filter(|it| matches!(it, UpgradeError::TableReplication { .. }) && flow == Flow::Forward);
         if status == ReplicationStatus::Current {
             self.upgrades.persistent_error.clear();
         } else if let Some(error) = table_error {
@@ -96,7 +104,7 @@ impl UpgradeExecutor<'_> {
         if health.error.is_none()
             && before.is_some_and(|it| it.error.is_some() && it.error == self.upgrade.note)
         {
-            self.set_status("", false, None).await;
+            self.set_status("").await;
         }
         if let Err(error) = self.update(UpgradeUpdate::Health(health)).await {
             tracing::debug!(

@@ -27,8 +27,6 @@ use super::primary::{Primary, query_without_timeout};
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX, sql_literal};
 use pg_client::catalog::Database;
 use pg_client::{FromText, Row, RowError, Rows};
-use pg_formats::Lsn;
-use schema::UPGRADE_SCHEMA;
 use std::time::Duration;
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -204,77 +202,88 @@ pub(super) enum SubscriptionStart {
 impl ReplicationLink<'_> {
     /// Creates the subscription if necessary, and enables it.
     pub async fn subscribe(&self, start: SubscriptionStart) -> Result<(), UpgradeError> {
-        let copies_rows = start == SubscriptionStart::CopyRows;
-        let action = "subscribe to the other cluster";
-        let subscriber_session = self.to.open(&self.database.name).await?;
-        // An existing subscription needs at most to be enabled.
-        match subscription_column::<bool>(&subscriber_session, "subenabled").await? {
+        let to = self.to.open(&self.database.name).await?;
+        match subscription_column::<bool>(&to, "subenabled").await? {
             Some(true) => return Ok(()),
-            Some(false) => return self.enable(&subscriber_session, start).await,
+            Some(false) => return self.enable(&to, start).await,
             None => {}
         }
-        // Before the initial copy, remove what earlier attempts have left in both clusters.
-        if copies_rows {
-            let publisher_session = self.from.open(&self.database.name).await?;
-            // After an interrupted rollback, reverse replication would send the `TRUNCATE` below to the cluster that
-            // serves clients.
-            unsubscribe(&publisher_session).await?;
-            drop_slot(&subscriber_session, self.database).await?;
-            // An earlier attempt may have created the slot but not the subscription.
-            drop_slot(&publisher_session, self.database).await?;
-            // An earlier copy may have left rows. User tables have OIDs from 16384 on.
-            let has_rows_sql = "SELECT 1 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' AND pg_relation_size(oid) > 0 LIMIT 1";
-            if has_rows(&subscriber_session, action, has_rows_sql).await?
-                && let Some(tables) = replicated_tables(&subscriber_session, action).await?
-            {
-                self.to
-                    .run_long(
-                        &subscriber_session,
-                        &format!("SET LOCAL session_replication_role = replica; TRUNCATE {tables}"),
-                    )
-                    .await?;
-            }
-            // Old rows may violate `NOT VALID` check constraints, so these are dropped until the copy is complete.
-            super::cutover::not_valid_constraints::remove(&subscriber_session).await?;
+        if start == SubscriptionStart::CopyRows {
+            self.prepare_for_initial_copy(&to).await?;
         }
         // At a cutover, the baseline was recorded before clients were switched.
         if start != SubscriptionStart::AtCutover {
-            continuity::record_baseline(&subscriber_session).await?;
+            continuity::record_baseline(&to).await?;
         }
-        let commit_settings = continuity::commit_options(&subscriber_session).await?;
-        // Without `failover = true`, the subscription would clear the slot's failover flag.
-        let is_failover_slot = start == SubscriptionStart::AtCutover
-            && supports_failover_slots(&subscriber_session).await?
-            && supports_failover_slots(&self.from.open(&self.database.name).await?).await?;
+        let sql = self.create_subscription_sql(&to, start).await?;
+        self.to.run_long(&to, &sql).await?;
+        // A subscription that copies no rows was created disabled, so that `enable` can set its start position first.
+        if start != SubscriptionStart::CopyRows {
+            self.enable(&to, start).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes what earlier attempts have left in both clusters, and the constraints that old rows may violate.
+    async fn prepare_for_initial_copy(&self, to: &Session) -> Result<(), UpgradeError> {
+        let action = "subscribe to the other cluster";
+        let from = self.from.open(&self.database.name).await?;
+        // After an interrupted rollback, reverse replication would send the `TRUNCATE` below to the cluster that serves
+        // clients.
+        unsubscribe(&from).await?;
+        slots::drop_slot(to, self.database).await?;
+        // An earlier attempt may have created the slot but not the subscription.
+        slots::drop_slot(&from, self.database).await?;
+        // An earlier copy may have left rows. User tables have OIDs from 16384 on.
+        let has_rows_sql = "SELECT 1 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' \
+                            AND pg_relation_size(oid) > 0 LIMIT 1";
+        if has_rows(to, action, has_rows_sql).await?
+            && let Some(tables) = replicated_tables(to, action).await?
+        {
+            let truncate = format!("SET LOCAL session_replication_role = replica; TRUNCATE {tables}");
+            self.to.run_long(to, &truncate).await?;
+        }
+        super::cutover::not_valid_constraints::remove(to).await
+    }
+
+    /// Returns the statements that create the subscription.
+    async fn create_subscription_sql(
+        &self,
+        to: &Session,
+        start: SubscriptionStart,
+    ) -> Result<String, UpgradeError> {
+        let copies_rows = start == SubscriptionStart::CopyRows;
+        let mut options = format!(
+            "slot_name = '{}', create_slot = {copies_rows}, copy_data = {copies_rows}, enabled = {copies_rows}, ",
+            slot_name(self.database)
+        );
+        options.push_str(continuity::commit_options(to).await?);
         // From version 16 on, workers act as each table's owner, and refuse a table whose row security policies
         // apply to that role. `run_as_owner` makes them act as the subscription's owner instead.
         let forces_policies_sql = "SELECT 1 FROM pg_class WHERE relforcerowsecurity AND relrowsecurity \
-                               AND current_setting('server_version_num')::int >= 160000 LIMIT 1";
-        let owner_option = match has_rows(&subscriber_session, action, forces_policies_sql).await? {
-            true => ", run_as_owner = true",
-            false => "",
-        };
-        let mut sql = format!(
+                                   AND current_setting('server_version_num')::int >= 160000 LIMIT 1";
+        if has_rows(to, "subscribe to the other cluster", forces_policies_sql).await? {
+            options.push_str(", run_as_owner = true");
+        }
+        // Without `failover = true`, the subscription would clear the slot's failover flag.
+        if start == SubscriptionStart::AtCutover
+            && supports_failover_slots(to).await?
+            && supports_failover_slots(&self.from.open(&self.database.name).await?).await?
+        {
+            options.push_str(", failover = true");
+        }
+        let create = format!(
             "CREATE SUBSCRIPTION {UPGRADE_OBJECT_NAME} CONNECTION {} PUBLICATION {UPGRADE_OBJECT_NAME} \
-             WITH (slot_name = '{}', create_slot = {copies_rows}, copy_data = {copies_rows}, enabled = {copies_rows}, {commit_settings}{owner_option}{})",
-            sql_literal(&self.from.subscription_conninfo(&self.database.name)),
-            slot_name(self.database),
-            if is_failover_slot { ", failover = true" } else { "" },
+             WITH ({options})",
+            sql_literal(&self.from.subscription_conninfo(&self.database.name))
         );
+        if copies_rows || !self.from.supports_anchors {
+            return Ok(create);
+        }
         // Without tables to synchronize, the subscription is anchored from the start. `enable` provides a stream slot.
-        if !copies_rows && self.from.supports_anchors {
-            let slot = continuity::unused_stream_slot_name(self.database);
-            sql = format!(
-                "{sql}; {}",
-                self.assign_slot_sql(&subscriber_session, &slot).await?
-            );
-        }
-        self.to.run_long(&subscriber_session, &sql).await?;
-        // A subscription that copies no rows was created disabled, so that `enable` can set its start position first.
-        match copies_rows {
-            true => Ok(()),
-            false => self.enable(&subscriber_session, start).await,
-        }
+        let slot = continuity::unused_stream_slot_name(self.database);
+        let assign = self.assign_slot_sql(to, &slot).await?;
+        Ok(format!("{create}; {assign}"))
     }
 
     /// Enables an existing subscription.
@@ -411,107 +420,4 @@ pub(super) async fn unsubscribe(to: &Session) -> Result<(), UpgradeError> {
         execute_sql(to, action, &sql).await?;
     }
     Ok(())
-}
-
-/// Drops a database's anchor, its stream slots and any slots left by its initial copy, terminating their WAL senders.
-pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<(), UpgradeError> {
-    let action = "drop the upgrade's replication slot";
-    // The slots of table synchronization workers have names that end with the subscriber's system identifier. The view
-    // `other_side` provides it, if it exists here.
-    let find_other_side_sql = format!("SELECT to_regclass('{UPGRADE_SCHEMA}.other_side') IS NOT NULL");
-    let or_table_sync_slots = match query_value::<bool>(session, action, &find_other_side_sql).await? {
-        true => format!(
-            "OR database = current_database() \
-             AND slot_name ~ ('^pg_[0-9]+_sync_[0-9]+_' || (SELECT system_id FROM {UPGRADE_SCHEMA}.other_side) || '$')"
-        ),
-        false => String::new(),
-    };
-    let (anchor, stream_slots) = (slot_name(database), continuity::stream_slots(database));
-    let condition = format!("slot_name = '{anchor}' OR {stream_slots} {or_table_sync_slots}");
-    drop_slots_where(session, database, &condition).await
-}
-
-async fn drop_slots_where(
-    session: &Session,
-    database: &Database,
-    condition: &str,
-) -> Result<(), UpgradeError> {
-    let action = "drop the upgrade's replication slot";
-    let terminate_sql = format!(
-        "SELECT count(pg_terminate_backend(active_pid)) FROM pg_replication_slots WHERE active_pid IS NOT NULL AND ({condition})"
-    );
-    let active_sql =
-        format!("SELECT 1 FROM pg_replication_slots WHERE active_pid IS NOT NULL AND ({condition})");
-    // An active slot cannot be dropped, so terminate the WAL senders until none is left.
-    let begun = tokio::time::Instant::now();
-    while has_rows(session, action, &active_sql).await? {
-        if begun.elapsed() > SQL_TIMEOUT {
-            return Err(UpgradeError::SlotActive {
-                slot: slot_name(database),
-            });
-        }
-        execute_sql(session, action, &terminate_sql).await?;
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let drop_sql = format!(
-        "SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots WHERE {condition}"
-    );
-    execute_sql(session, action, &drop_sql).await
-}
-
-/// Makes the replicated changes durable, and advances the reverse slot past them. The server must have no clients, so
-/// that all earlier WAL came from the other cluster.
-///
-/// The subscription commits asynchronously, because a single worker that waited for every commit could
-/// not keep up. So one synchronous commit here covers all of them, before this cluster accepts clients.
-pub(super) async fn start_reverse_slot_here(
-    session: &Session,
-    database: &Database,
-) -> Result<(), UpgradeError> {
-    continuity::record_reverse_start(session).await?;
-    let sql = format!(
-        "SELECT pg_replication_slot_advance('{}', pg_current_wal_flush_lsn())",
-        slot_name(database)
-    );
-    execute_sql(session, "start reverse replication", &sql).await
-}
-
-/// Creates the slot for a file copy and returns its LSN. This waits for running transactions. The slot does not survive
-/// a change of primary until [`ReplicationLink::enable_anchor_failover`] has changed it.
-pub(super) async fn create_initial_slot(session: &Session, database: &Database) -> Result<Lsn, UpgradeError> {
-    // The wait blocks no client. With a lock timeout, overlapping long transactions would fail every attempt.
-    query_without_timeout(session, "SET lock_timeout = 0").await?;
-    let sql = format!(
-        "SELECT lsn FROM pg_create_logical_replication_slot('{}', 'pgoutput')",
-        slot_name(database)
-    );
-    Ok(query_without_timeout(session, &sql).await?.value()?)
-}
-
-/// Advances the slot to `end`, so that earlier commits are not sent.
-pub(super) async fn advance_slot_to(
-    session: &Session,
-    database: &Database,
-    end: Lsn,
-) -> Result<(), UpgradeError> {
-    let sql = format!(
-        "SELECT pg_replication_slot_advance(slot_name, '{end}') FROM pg_replication_slots \
-         WHERE slot_name = '{}' AND confirmed_flush_lsn < '{end}'",
-        slot_name(database)
-    );
-    query_without_timeout(session, &sql).await.map(drop)
-}
-
-/// Creates the slot for reverse replication, as a failover slot if the version supports that.
-pub(super) async fn create_reverse_slot(session: &Session, database: &Database) -> Result<(), UpgradeError> {
-    // The extra arguments are `temporary`, `twophase` and `failover`.
-    let failover_arguments = match supports_failover_slots(session).await? {
-        true => ", false, false, true",
-        false => "",
-    };
-    let sql = format!(
-        "SELECT pg_create_logical_replication_slot('{}', 'pgoutput'{failover_arguments})",
-        slot_name(database)
-    );
-    execute_sql(session, "create the slot for reverse replication", &sql).await
 }

@@ -11,13 +11,12 @@ use crate::endpoint::Endpoint;
 use crate::error::UpgradeError;
 use crate::plan::check_queries::CHECKS;
 use crate::replication::{execute_sql, has_rows, query_optional, wal_marker};
+use agent_core::catalog::plan;
+use agent_postgres::{ClientPrograms, Instance, Session, quote_name, sql_literal};
 use dump_text::{
     defines_agent_role, omit_fixed_extension_schemas, split_at_connect, tolerate_missing_functions,
     without_upgrade_objects,
 };
-
-use agent_core::catalog::plan;
-use agent_postgres::{ClientPrograms, Instance, Session, quote_name, sql_literal};
 use pg_client::catalog::{DATABASES, Database, VALID_DATABASE, ordinary_databases};
 use std::path::Path;
 use std::time::Duration;

@@ -54,7 +54,7 @@ impl UpgradeExecutor<'_> {
             let begun = Instant::now();
             while let Some(message) = describe_oldest(session, &format!("id = ANY ('{ids}')")).await? {
                 if begun.elapsed() > REPORT_AFTER {
-                    self.set_status(&message, false, None).await;
+                    self.set_status(&message).await;
                 }
                 sleep(POLL).await;
             }
@@ -73,7 +73,7 @@ impl UpgradeExecutor<'_> {
             loop {
                 sleep(REPORT_AFTER).await;
                 if let Ok(Some(message)) = find_blocker(server).await {
-                    self.set_status(&message, false, None).await;
+                    self.set_status(&message).await;
                 }
             }
         });

@@ -2,10 +2,13 @@
 
 use super::UpgradeService;
 use crate::error::AgentError;
+use crate::plan;
+use crate::plan::checks::Planner;
+use crate::plan::method::Method;
 use crate::plan::preflight::reject_blocked;
 use crate::plan::transfer_mode::parse_transfer;
-use crate::plan::{self, checks};
 use crate::primary::connect;
+use agent_core::catalog::plan::{DATA_VOLUME, NEW_VERSION};
 use agent_core::cluster::ClusterState;
 use agent_ports::grpc_error::refuse;
 use proto::upgrade as wire;
@@ -61,17 +64,18 @@ impl UpgradeService {
         } else {
             plan::bin_dir::require_trusted(bin_dir, server.server_account()).await?
         };
-        let reply = checks::plan(
+        let method = Method::of_request(transfer, copies_files);
+        let view = (self.upgrades.reports)();
+        let planner = Planner {
             server,
-            &state,
+            state: &state,
+            view: &view,
             to,
-            Some(bin_dir.as_str()).filter(|dir| !dir.is_empty()),
+            bin_dir: Some(bin_dir.as_str()).filter(|dir| !dir.is_empty()),
+            method,
             transfer,
-            copies_files,
-            &(self.upgrades.reports)(),
-        )
-        .await;
-        let mut reply = reply.map_err(|error| {
+        };
+        let mut reply = planner.plan().await.map_err(|error| {
             refuse(
                 Code::Unavailable,
                 "no-server",
@@ -83,21 +87,12 @@ impl UpgradeService {
             .checks
             .extend(self.upgrades.check_directories(&state, to).await);
         // A rehearsal adds one more check, which tries out the new version with the parameters that the plan computed.
-        let lacks_binaries = reply
-            .checks
-            .iter()
-            .any(|it| it.id == "new-version" && !it.found.is_empty());
-        // The temporary server would be on the wrong volume too.
-        let lacks_volume = reply
-            .checks
-            .iter()
-            .any(|it| it.id == agent_core::catalog::plan::DATA_VOLUME.id && it.verdict == "block");
-        if rehearse && !lacks_binaries && !lacks_volume && state.upgrade.is_none() {
+        if rehearse && allows_rehearsal(&reply) && state.upgrade.is_none() {
             let bin_dir = Some(bin_dir).filter(|dir| !dir.is_empty());
             let minimums = reply.parameters.clone().into_iter().collect();
             reply.checks.extend(
                 self.upgrades
-                    .rehearse(to, bin_dir, minimums, transfer, copies_files)
+                    .rehearse(to, bin_dir, minimums, transfer, method)
                     .await,
             );
         }
@@ -144,4 +139,10 @@ impl UpgradeService {
         };
         reject_blocked(&reply).map(|()| reply)
     }
+}
+
+/// Whether a temporary server of the new version can run: its binaries exist, and it would be on the data volume.
+fn allows_rehearsal(reply: &wire::PlanReply) -> bool {
+    let mut blockers = reply.checks.iter().filter(|check| check.verdict == "block");
+    !blockers.any(|check| check.id == NEW_VERSION.id || check.id == DATA_VOLUME.id)
 }

@@ -3,7 +3,7 @@
 
 use super::inventory::Inventory;
 use super::{Difference, Direction, large_objects, query_differences};
-use crate::cutover::database_pair::CATCH_UP_TIMEOUT;
+use crate::cutover::database_pair::{CATCH_UP_TIMEOUT, DatabasePair};
 use crate::cutover::extension_rows::{ExtensionRows, undeclared_tables};
 use crate::error::UpgradeError;
 use crate::primary::query_without_timeout;
@@ -15,7 +15,7 @@ use agent_postgres::{Session, sql_literal};
 pub(super) const OBJECTS: &str = include_str!("objects.sql");
 
 /// Selects the name and detail of each object whose changes a cutover would lose or duplicate.
-pub(super) const NOT_REPLICATED: &str = "SET LOCAL search_path = pg_catalog; \
+const NOT_REPLICATED: &str = "SET LOCAL search_path = pg_catalog; \
     SELECT 'unlogged-table:' || oid::regclass AS name, 'has rows, which are not replicated' AS detail FROM pg_class \
     WHERE relkind = 'r' AND relpersistence = 'u' AND pg_relation_size(oid) > 0 \
     UNION ALL SELECT 'enabled-subscription:' || subname, 'would keep writing to the cluster that loses the clients; disable it' \
@@ -41,12 +41,12 @@ const MATERIALIZED_VIEWS: &str = "SET LOCAL search_path = pg_catalog; \
 
 /// Identifies what was copied of the things that clients can change until the pause.
 pub(super) struct Versions {
-    pub large_objects: String,
-    pub privileges: String,
+    large_objects: String,
+    privileges: String,
 }
 
 /// Returns a value that changes with any privilege on an object of the database.
-pub(super) async fn privileges_version(session: &Session) -> Result<String, UpgradeError> {
+async fn privileges_version(session: &Session) -> Result<String, UpgradeError> {
     let catalogs = [
         ("pg_class", "oid", "relacl"),
         ("pg_attribute", "attrelid, attnum", "attacl"),
@@ -86,11 +86,19 @@ pub(crate) async fn unreplicated_objects(
     Ok(objects)
 }
 
-/// Reconciles one database. Returns the differences that remain, and the versions and extension tables that were copied.
-pub(super) async fn check(
+/// The result of reconciling one database.
+pub(super) struct Reconciled {
+    /// The differences that remain.
+    pub differences: Vec<Difference>,
+    pub versions: Versions,
+    pub extension_rows: ExtensionRows,
+}
+
+/// Copies what replication leaves out of one database, and compares the rest.
+pub(super) async fn reconcile(
     link: &ReplicationLink<'_>,
     direction: Direction,
-) -> Result<(Vec<Difference>, Versions, ExtensionRows), UpgradeError> {
+) -> Result<Reconciled, UpgradeError> {
     let name = &link.database.name;
     let (from, to) = tokio::try_join!(link.from.open(name), link.to.open(name))?;
     let privileges = privileges_version(&from).await?;
@@ -125,14 +133,37 @@ pub(super) async fn check(
             why.to_string(),
         ));
     }
-    Ok((
-        differences.into_iter().map(|it| it.in_database(name)).collect(),
-        Versions {
+    Ok(Reconciled {
+        differences: differences.into_iter().map(|it| it.in_database(name)).collect(),
+        versions: Versions {
             large_objects: large_objects_version,
             privileges,
         },
         extension_rows,
-    ))
+    })
+}
+
+/// While clients are paused: finds the rows that were written since [`reconcile`] and cannot be copied, and copies the
+/// large objects and privileges if they are no longer at the versions `copied`. Returns the differences that remain.
+pub(super) async fn reconcile_changes(
+    pair: &DatabasePair,
+    copied: &Versions,
+) -> Result<Vec<Difference>, UpgradeError> {
+    let (from, to) = (&pair.from, &pair.to);
+    let (mut remaining, large_objects_version, privileges) = tokio::try_join!(
+        query_differences(from, NOT_REPLICATED),
+        large_objects::version(from),
+        privileges_version(from)
+    )?;
+    remaining.extend(pair.extension_rows.late_losses(from, to).await?);
+    if large_objects_version != copied.large_objects {
+        remaining.extend(large_objects::synchronize(from, to).await?);
+    }
+    if privileges != copied.privileges {
+        remaining.extend(reconcile_objects(from, to).await?);
+    }
+    let name = &pair.database.name;
+    Ok(remaining.into_iter().map(|it| it.in_database(name)).collect())
 }
 
 /// Refreshes the target's materialized views that are populated on the source. Returns a difference for each failure.

@@ -178,41 +178,19 @@ impl UpgradeGate<'_> {
         // Apply the roles before the databases, whose objects need them. They are applied again below, because a role
         // can be dropped only after its objects.
         self.apply_globals(self.read_globals(&from).await?, &to).await?;
-        // Check the template databases with the new version's client programs. `upgrade.to` is that major version.
-        let bin_dir =
-            find_bin_dir(self.executor.upgrade.bin_dir.as_deref(), self.executor.upgrade.to).await?;
-        let programs = SchemaCopy {
-            server: self.executor.server,
-            bin_dir: &bin_dir,
-            is_rehearsal: false,
-        };
-        let (source, target) = (Endpoint::Primary(self.from), Endpoint::Primary(self.to));
-        all_differences.extend(check_templates(source, target, self.direction, &programs).await?);
-        // Reconcile the databases, four at a time.
+        all_differences.extend(self.reconcile_templates().await?);
         let (mut versions, mut extension_rows) = (Vec::new(), Vec::new());
-        for batch in self.databases.chunks(4) {
-            let check = |database| async move {
-                let (from, to) = (self.from, self.to);
-                database::check(&ReplicationLink { from, to, database }, self.direction).await
-            };
-            for (differences, version, rows) in try_join_all(batch.iter().map(check)).await? {
-                all_differences.extend(differences);
-                versions.push(version);
-                extension_rows.push(rows);
-            }
+        for reconciled in self.reconcile_databases().await? {
+            all_differences.extend(reconciled.differences);
+            versions.push(reconciled.versions);
+            extension_rows.push(reconciled.extension_rows);
         }
-        // The source becomes a subscriber once replication is reversed, so check that its limits allow that.
-        let limits = SUBSCRIBER_LIMITS.replace("$DATABASES", &self.databases.len().to_string());
-        let too_low = query_map::<String, String>(&from, &limits, "name", "detail")
-            .await?
-            .into_iter();
-        all_differences.extend(
-            too_low.map(|(name, detail)| Difference::new(format!("reverse-replication:{name}"), detail)),
-        );
+        all_differences.extend(self.check_subscriber_limits(&from).await?);
         if self.direction == Direction::Cutover {
             all_differences.extend(losses::by_new_version(&from, &to).await?);
             if self.executor.upgrade.copies_files {
                 // The real update must wait for `finish`, because a rollback needs the old versions.
+                let target = Endpoint::Primary(self.to);
                 all_differences.extend(extension_updates::update(target, UpdateMode::Trial).await?);
             }
         }
@@ -237,6 +215,42 @@ impl UpgradeGate<'_> {
         })
     }
 
+    /// Copies or compares the template databases, with the new version's client programs.
+    async fn reconcile_templates(&self) -> Result<Vec<Difference>, UpgradeError> {
+        let upgrade = self.executor.upgrade;
+        let bin_dir = find_bin_dir(upgrade.bin_dir.as_deref(), upgrade.to).await?;
+        let programs = SchemaCopy {
+            server: self.executor.server,
+            bin_dir: &bin_dir,
+            is_rehearsal: false,
+        };
+        let (source, target) = (Endpoint::Primary(self.from), Endpoint::Primary(self.to));
+        check_templates(source, target, self.direction, &programs).await
+    }
+
+    /// Reconciles the replicated databases, four at a time. Returns the results in their order.
+    async fn reconcile_databases(&self) -> Result<Vec<database::Reconciled>, UpgradeError> {
+        let mut results = Vec::new();
+        for batch in self.databases.chunks(4) {
+            let reconcile = |database| async move {
+                let (from, to) = (self.from, self.to);
+                database::reconcile(&ReplicationLink { from, to, database }, self.direction).await
+            };
+            results.extend(try_join_all(batch.iter().map(reconcile)).await?);
+        }
+        Ok(results)
+    }
+
+    /// The source becomes a subscriber once replication is reversed. Returns its limits that are too low for that.
+    async fn check_subscriber_limits(&self, from: &Session) -> Result<Vec<Difference>, UpgradeError> {
+        let sql = SUBSCRIBER_LIMITS.replace("$DATABASES", &self.databases.len().to_string());
+        let mut too_low = query_differences(from, &sql).await?;
+        for limit in &mut too_low {
+            limit.name.insert_str(0, "reverse-replication:");
+        }
+        Ok(too_low)
+    }
+
     /// While clients are paused: copies the roles, settings, privileges and large objects that have changed since
     /// [`UpgradeGate::pass`].
     pub async fn pass_while_paused(
@@ -252,31 +266,10 @@ impl UpgradeGate<'_> {
                 differences = self.apply_globals(globals, &pair.to).await?;
             }
         }
-        // In each database, find the rows that were written meanwhile and cannot be copied. Copy the large objects and
-        // privileges if their version has changed.
-        let copies = pairs
-            .iter()
-            .zip(&snapshot.versions)
-            .map(|(pair, copied)| async move {
-                let (mut remaining, large_objects, privileges) = tokio::try_join!(
-                    query_differences(&pair.from, database::NOT_REPLICATED),
-                    large_objects::version(&pair.from),
-                    database::privileges_version(&pair.from)
-                )?;
-                remaining.extend(pair.extension_rows.late_losses(&pair.from, &pair.to).await?);
-                if large_objects != copied.large_objects {
-                    remaining.extend(large_objects::synchronize(&pair.from, &pair.to).await?);
-                }
-                if privileges != copied.privileges {
-                    remaining.extend(database::reconcile_objects(&pair.from, &pair.to).await?);
-                }
-                Ok::<_, UpgradeError>(
-                    remaining
-                        .into_iter()
-                        .map(|it| it.in_database(&pair.database.name))
-                        .collect::<Vec<_>>(),
-                )
-            });
+        let mut copies = Vec::new();
+        for (pair, copied) in pairs.iter().zip(&snapshot.versions) {
+            copies.push(database::reconcile_changes(pair, copied));
+        }
         differences.extend(try_join_all(copies).await?.into_iter().flatten());
         self.require_accepted(&differences)
     }

@@ -34,35 +34,56 @@ pub(crate) async fn check_templates(
 ) -> Result<Vec<Difference>, UpgradeError> {
     let mut remaining = Vec::new();
     for (name, bytes) in templates(&from.open("postgres").await?).await? {
-        let source = from.open(&name).await?;
-        let source_inventory = Inventory::read(&source, OBJECTS).await?;
-        // OIDs from 16384 upward belong to user objects.
-        let any_table_sql =
-            "SELECT 1 FROM pg_catalog.pg_class WHERE oid >= 16384 AND relkind IN ('r', 'S') LIMIT 1";
-        let has_data = !query_without_timeout(&source, any_table_sql).await?.is_empty();
-        drop(source);
-        // `None` means that the database could not be opened on the target, for example because it is missing.
-        let differences = match to.open(&name).await {
-            Ok(target) => Some(source_inventory.differences(&Inventory::read(&target, OBJECTS).await?)),
-            Err(_) => None,
-        };
-        // An arm either is done with this template, or yields the reason why it still differs.
-        let detail = match differences {
-            Some(differences) if differences.is_empty() && !has_data => continue,
-            // An older server cannot load a newer version's dump. A missing database is reported with the others.
-            differences if direction == Direction::Rollback => {
-                remaining.extend(differences.into_iter().flatten().map(|it| it.in_database(&name)));
-                continue;
-            }
-            _ if bytes <= MAX_TEMPLATE_BYTES => match copy_template(from, to, programs, &name).await {
-                Ok(()) => continue,
-                Err(detail) => format!("could not be copied: {detail}"),
-            },
-            _ => "is too large to copy; set IS_TEMPLATE to false to replicate it".to_owned(),
-        };
-        remaining.push(Difference::new(format!("template:{name}"), detail));
+        let comparison = compare(from, to, &name).await?;
+        if comparison.is_current() {
+            continue;
+        }
+        // An older server cannot load a newer version's dump. A missing database is reported with the globals.
+        if direction == Direction::Rollback {
+            let differences = comparison.differences.into_iter().flatten();
+            remaining.extend(differences.map(|it| it.in_database(&name)));
+        } else if bytes > MAX_TEMPLATE_BYTES {
+            let detail = "is too large to copy; set IS_TEMPLATE to false to replicate it";
+            remaining.push(Difference::new(format!("template:{name}"), detail));
+        } else if let Err(why) = copy_template(from, to, programs, &name).await {
+            let detail = format!("could not be copied: {why}");
+            remaining.push(Difference::new(format!("template:{name}"), detail));
+        }
     }
     Ok(remaining)
+}
+
+/// How a template database of the source relates to the target's.
+struct Comparison {
+    /// Whether the source's has tables or sequences, whose contents are not compared.
+    has_data: bool,
+    /// `None` if the database could not be opened on the target, for example because it is missing.
+    differences: Option<Vec<Difference>>,
+}
+
+impl Comparison {
+    /// Whether the target's database is known to be the same.
+    fn is_current(&self) -> bool {
+        !self.has_data && self.differences.as_ref().is_some_and(Vec::is_empty)
+    }
+}
+
+async fn compare(from: Endpoint<'_>, to: Endpoint<'_>, name: &str) -> Result<Comparison, UpgradeError> {
+    let source = from.open(name).await?;
+    let source_inventory = Inventory::read(&source, OBJECTS).await?;
+    // OIDs from 16384 upward belong to user objects.
+    let any_table_sql =
+        "SELECT 1 FROM pg_catalog.pg_class WHERE oid >= 16384 AND relkind IN ('r', 'S') LIMIT 1";
+    let has_data = !query_without_timeout(&source, any_table_sql).await?.is_empty();
+    drop(source);
+    let differences = match to.open(name).await {
+        Ok(target) => Some(source_inventory.differences(&Inventory::read(&target, OBJECTS).await?)),
+        Err(_) => None,
+    };
+    Ok(Comparison {
+        has_data,
+        differences,
+    })
 }
 
 /// Replaces the database `name` on the target with a dump from the source.

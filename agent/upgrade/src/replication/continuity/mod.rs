@@ -11,9 +11,9 @@ pub(super) mod password_file;
 
 pub(crate) use baseline::{lost_commits_since, record_baseline, record_reverse_start, reverse_start};
 
-use super::slots::{find_slot, is_failover_slot};
+use super::slots::{drop_slots_where, find_slot, is_failover_slot};
 use super::{
-    ReplicationLink, SQL_TIMEOUT, UPGRADE_OBJECT_NAME, drop_slots_where, execute_sql, query_value, slot_name,
+    ReplicationLink, SQL_TIMEOUT, UPGRADE_OBJECT_NAME, execute_sql, query_value, slot_name,
     subscription_column,
 };
 use crate::error::{Gap, UpgradeError};

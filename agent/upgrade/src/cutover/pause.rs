@@ -1,0 +1,194 @@
+//! Begins and ends the pause of clients during a cutover or rollback: pauses the poolers, and records in the Raft log
+//! which cluster serves clients afterward.
+
+use super::cutover_database::{self, PreparedCutover};
+use crate::error::UpgradeError;
+use crate::executor::UpgradeExecutor;
+use crate::new_cluster::cron_jobs::CronJobs;
+use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
+use agent_ports::ProposeError;
+use agent_ports::trace::Traced;
+use agent_postgres::Session;
+use futures::future::OptionFuture;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use units::HumanDuration;
+
+/// How long a single wait of a cutover may take.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl UpgradeExecutor<'_> {
+    /// Calls `begin_switch`, and drops the slots that the preparation created for consumers if the switch does not
+    /// begin.
+    pub(super) async fn begin_switch_or_clean_up<'p>(
+        &self,
+        prepared: &'p PreparedCutover,
+        phase: UpgradePhase,
+    ) -> Result<Option<(Instant, CronJobs<'p>)>, UpgradeError> {
+        let paused_at = async {
+            let jobs = CronJobs::wait_for_gap(&prepared.pairs, WAIT_TIMEOUT).await?;
+            let backends = match prepared.pairs.first() {
+                Some(pair) => tcp_backend_pids(&pair.from).await?,
+                None => BTreeSet::new(),
+            };
+            Ok(self.begin_switch(phase, backends).await?.map(|at| (at, jobs)))
+        };
+        let paused_at = paused_at.await;
+        if !matches!(paused_at, Ok(Some(_))) {
+            cutover_database::drop_new_consumer_slots(&prepared.pairs).await;
+        }
+        paused_at
+    }
+
+    /// Pauses the poolers and enters `phase`, which rejects clients. Returns when the pause began, or `None` if a
+    /// pooler cannot be paused. `backends` are the process IDs of the server that clients write to.
+    pub(crate) async fn begin_switch(
+        &self,
+        phase: UpgradePhase,
+        backends: BTreeSet<i32>,
+    ) -> Result<Option<Instant>, UpgradeError> {
+        let poolers = (self.upgrades.poolers)();
+        let paused = OptionFuture::from(poolers.as_ref().map(|poolers| poolers.pause(backends)));
+        let pooler_hold = match paused.await.transpose() {
+            Ok(pooler_hold) => pooler_hold,
+            Err(why) => {
+                let why = format!("clients were not switched: could not pause a connection pooler: {why}");
+                self.drop_request(&why).await;
+                return Ok(None);
+            }
+        };
+        let paused_at = Instant::now();
+        self.advance_to(phase)
+            .step("record the start of the switch")
+            .await?;
+        if pooler_hold.is_some() {
+            // Keep the hold until the local state shows the new phase. Otherwise the task that resumes the poolers
+            // would still see a cluster that accepts clients.
+            let mut states = self.upgrades.consensus.watch();
+            let applied = states.wait_for(|state| {
+                state.upgrade.as_ref().map(|it| it.phase_since) != Some(self.upgrade.phase_since)
+            });
+            drop(tokio::time::timeout(WAIT_TIMEOUT, applied).await);
+        }
+        Ok(Some(paused_at))
+    }
+
+    /// Lets the poolers resume, because the new cluster accepts clients.
+    pub(crate) fn release_poolers(&self, upgrade: &Upgrade) {
+        if let Some(poolers) = (self.upgrades.poolers)() {
+            poolers.new_cluster_serves(upgrade.new_cluster_sequence);
+        }
+    }
+
+    /// Runs `work` within the remaining pause, and records which cluster serves clients: `success_phase` on success,
+    /// `failure_phase` otherwise. `attempt` is the number from `wait_for_phase`. `advance_from_turn` proposes a phase
+    /// together with that number, which ties the proposal to this attempt.
+    pub(super) async fn record_outcome(
+        &self,
+        paused_at: Instant,
+        attempt: u64,
+        work: impl Future<Output = Result<(), UpgradeError>>,
+        success_phase: UpgradePhase,
+        failure_phase: UpgradePhase,
+    ) -> Result<(), UpgradeError> {
+        let limit = &self.upgrades.pause_limit;
+        let remaining = limit.get().saturating_sub(paused_at.elapsed());
+        let outcome = match tokio::time::timeout(remaining, work).await {
+            Ok(outcome) => outcome,
+            Err(_) => Err(UpgradeError::PauseTooLong {
+                limit: limit.get(),
+                next: limit.raise(),
+            }),
+        };
+        let why = match outcome {
+            Ok(()) => match self
+                .record_switch(paused_at, attempt, success_phase)
+                .step("record the switch")
+                .await
+            {
+                Ok(()) => {
+                    limit.reset();
+                    tracing::info!(after = %HumanDuration(paused_at.elapsed()), side = success_phase.name(), "recorded which cluster serves clients");
+                    return self.wait_for_phase(success_phase).await.map(drop);
+                }
+                // The entry may have been committed despite the error. The log accepts whichever of the two entries
+                // comes first.
+                Err(error) => error.into(),
+            },
+            Err(why) => why,
+        };
+        tracing::warn!(why = why.to_string(), "clients were not switched");
+        if let Err(error) = self.advance_from_turn(attempt, failure_phase).await {
+            // The next step sees in the state which entry, if any, was committed.
+            tracing::warn!(%error, "could not immediately revert the attempt to switch clients");
+        }
+        self.set_status(&format!("clients were not switched: {why}"))
+            .await;
+        Ok(())
+    }
+
+    /// Proposes `phase` until the outcome is known or the pause is over, so that a new Raft leader reverts no switch.
+    /// The state accepts only one entry for `attempt`.
+    async fn record_switch(
+        &self,
+        paused_at: Instant,
+        attempt: u64,
+        phase: UpgradePhase,
+    ) -> Result<(), ProposeError> {
+        let mut may_be_committed = false;
+        loop {
+            match self.advance_from_turn(attempt, phase).await {
+                Err(ProposeError::Unknown { .. })
+                    if paused_at.elapsed() < self.upgrades.pause_limit.get() =>
+                {
+                    may_be_committed = true
+                }
+                Err(ProposeError::Rejected(_))
+                    if may_be_committed && self.wait_for_phase(phase).await.is_ok() =>
+                {
+                    return Ok(());
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Logs the completed switch, and records in the upgrade's status how long clients were paused.
+    pub(super) async fn report_pause(&self, paused_at: Instant, remarks: &str) {
+        let pause_millis = u64::try_from(paused_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        tracing::info!(pause_ms = pause_millis, "switched clients to the other cluster");
+        self.record_pause(pause_millis, remarks).await;
+    }
+
+    pub(super) fn current_phase(&self) -> Option<UpgradePhase> {
+        self.upgrades
+            .consensus
+            .state()
+            .upgrade
+            .as_ref()
+            .map(|upgrade| upgrade.phase)
+    }
+
+    /// Waits until this node has applied `phase`. Returns the number of the latest change of whether clients are
+    /// accepted, which identifies this attempt to switch them.
+    pub(super) async fn wait_for_phase(&self, phase: UpgradePhase) -> Result<u64, UpgradeError> {
+        let mut states = self.upgrades.consensus.watch();
+        let has_phase = |state: &Arc<ClusterState>| {
+            let upgrade = state.upgrade.as_ref();
+            upgrade.is_some_and(|upgrade| upgrade.phase == phase && upgrade.id == self.upgrade.id)
+        };
+        let result = tokio::time::timeout(WAIT_TIMEOUT, states.wait_for(has_phase)).await;
+        match result {
+            Ok(Ok(state)) => Ok(state.clients.sequence),
+            _ => Err(UpgradeError::StateNotApplied(WAIT_TIMEOUT)),
+        }
+    }
+}
+
+/// Returns the process IDs of the backends whose clients are connected through TCP.
+async fn tcp_backend_pids(session: &Session) -> Result<BTreeSet<i32>, UpgradeError> {
+    let sql = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND client_port > 0";
+    let rows = session.rows("list the backends", sql, WAIT_TIMEOUT).await?;
+    Ok(rows.values::<i32>()?.into_iter().collect())
+}
