@@ -133,10 +133,10 @@ impl Replacement {
     /// Terminates the sessions of the old database, and gives the new one its name and properties. Drops the old one,
     /// unless it has objects that the new one lacks.
     pub fn finish(self) -> Result<(), Failure> {
-        let restored = BTreeSet::from_iter(self.new.lines(OBJECTS)?);
+        let restored = BTreeSet::from_iter(self.new.utf8_lines(OBJECTS)?);
         let other_object = self
             .old
-            .lines(OBJECTS)?
+            .utf8_lines(OBJECTS)?
             .into_iter()
             .find(|it| !restored.contains(it));
         let (oid, new) = (self.old_oid, &self.new_name);

@@ -214,7 +214,7 @@ impl Load<'_> {
     }
 
     fn replaced_relations(&self, psql: &Psql, patterns: &[Pattern]) -> Result<Vec<String>, Failure> {
-        let existing: Vec<Relation> = psql.rows(&existing_relations(patterns))?;
+        let existing: Vec<Relation> = psql.utf8_rows(&existing_relations(patterns))?;
         for Relation { name, obstacle, .. } in existing.iter().filter(|relation| relation.is_named) {
             let (message, hint) = match obstacle {
                 _ if !self.clean => (

@@ -54,48 +54,67 @@ impl PostgresSection {
     /// Returns a `psql` for `connection`, with the environment that all client programs need there: the overrides and,
     /// under sudo, the superuser's name if the default role cannot log in. A user in `connection` takes precedence.
     pub fn connect(&self, program: PathBuf, connection: &str) -> Psql {
-        const SERVER: &str = "SELECT pg_catalog.current_setting('server_version_num'), pg_catalog.current_setting('is_superuser'), \
-            pg_catalog.getdatabaseencoding()";
-        let own_options = std::env::var("PGOPTIONS").unwrap_or_default();
-        let options = |settings: Vec<&str>| ("PGOPTIONS", format!("{} {own_options}", options(&settings)));
         let mut psql = Psql {
             program,
             connection: connection.to_owned(),
             environment: Vec::new(),
         };
-        let has_fallback = Uid::effective().is_root() && std::env::var_os("PGUSER").is_none();
-        let users = [
-            None,
-            has_fallback.then(|| ("PGUSER", self.superuser().to_owned())),
-        ];
-        // Test each login with `psql` itself, because the default socket and GSSAPI support depend on its libpq.
-        for (user, is_pooled) in users.iter().flat_map(|user| [(user, false), (user, true)]) {
-            psql.environment = Vec::from_iter(user.clone());
-            let keep = [Group::LoginBlock, Group::Output, Group::Privileged];
-            let first = (!is_pooled).then(|| options(overrides(OLDEST_MAJOR, &keep)));
-            let login = psql.command().args(["--command", SERVER]).envs(first).output();
-            let answer = String::from_utf8(login.map(|it| it.stdout).unwrap_or_default()).unwrap_or_default();
-            let Some(major) = answer.get(..2).and_then(|major| major.parse().ok()) else {
-                continue;
-            };
-            let keep = &keep[..if answer.contains("|on") { 2 } else { 3 }];
-            // The database's own encoding can represent all of its text.
-            let encoding = format!(
-                "client_encoding={}",
-                answer.trim().rsplit('|').next().unwrap_or_default()
-            );
-            match is_pooled {
-                true => eprintln!(
-                    "warning: the server or its pooler rejects startup options, so its own settings apply"
-                ),
-                false => psql
-                    .environment
-                    .push(options([overrides(major, keep), vec![&encoding]].concat())),
-            }
-            break;
+        if prepare_login(&mut psql) {
+            return psql;
+        }
+        if Uid::effective().is_root() && std::env::var_os("PGUSER").is_none() {
+            psql.environment.push(("PGUSER", self.superuser.clone()));
+            // If this fails too, the first use reports why.
+            prepare_login(&mut psql);
         }
         psql
     }
+}
+
+/// What a test login has found.
+struct Login {
+    major: u32,
+    is_superuser: bool,
+}
+
+impl Login {
+    /// Logs in with `psql` itself, because the default socket and GSSAPI support depend on its libpq.
+    fn test(mut psql: Command) -> Option<Login> {
+        const QUERY: &str = "SELECT pg_catalog.current_setting('server_version_num'), pg_catalog.current_setting('is_superuser')";
+        let output = psql.args(["--command", QUERY]).output().ok()?;
+        let answer = String::from_utf8_lossy(&output.stdout);
+        let (version, is_superuser) = answer.trim().split_once('|')?;
+        Some(Login {
+            major: version.parse::<u32>().ok()? / 10_000,
+            is_superuser: is_superuser == "on",
+        })
+    }
+}
+
+/// Adds the overrides that the server accepts from this role to the environment of `psql`. Returns false if the role
+/// cannot log in.
+fn prepare_login(psql: &mut Psql) -> bool {
+    const KEPT_BY_SUPERUSER: &[Group] = &[Group::LoginBlock, Group::Output];
+    const KEPT_BY_OTHERS: &[Group] = &[Group::LoginBlock, Group::Output, Group::Privileged];
+    let own_options = std::env::var("PGOPTIONS").unwrap_or_default();
+    let pgoptions =
+        |major: u32, kept: &[Group]| format!("{} {own_options}", options(&overrides(major, kept)));
+
+    let mut with_options = psql.command();
+    with_options.env("PGOPTIONS", pgoptions(OLDEST_MAJOR, KEPT_BY_OTHERS));
+    if let Some(login) = Login::test(with_options) {
+        let kept = match login.is_superuser {
+            true => KEPT_BY_SUPERUSER,
+            false => KEPT_BY_OTHERS,
+        };
+        psql.environment.push(("PGOPTIONS", pgoptions(login.major, kept)));
+        return true;
+    }
+    let is_pooled = Login::test(psql.command()).is_some();
+    if is_pooled {
+        eprintln!("warning: the server or its pooler rejects startup options, so its own settings apply");
+    }
+    is_pooled
 }
 
 /// Returns the system identifier of a data directory, if it can be read.

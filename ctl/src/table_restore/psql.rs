@@ -1,11 +1,16 @@
 //! Runs the SQL of a table restore through `psql`, which connects exactly as `pg_dump` and `pg_restore` do. An `Entry`
 //! is an object in a dump's table of contents (`Toc`).
+//!
+//! No program depends on the `client_encoding` of the server or of the user's environment. By default, text is not
+//! converted, which is right for the names of databases and roles: a login compares them as bytes. Names within a
+//! database are in its encoding, so queries for them use [`Psql::utf8_lines`]. A dump sets its own encoding.
 
 use super::toc::{Entry, Toc};
 use super::{could_not_run, succeeded};
 use crate::failure::Failure;
 use crate::pg_tools;
 use pg_client::settings::{Group, OLDEST_MAJOR, options, overrides};
+use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::PathBuf;
@@ -63,13 +68,15 @@ impl Psql {
         (shown.stdout.trim_ascii_end() == locale.as_bytes()).then_some(psql)
     }
 
-    /// Returns a command for `program`, which is next to `psql`, on this connection.
+    /// Returns a command for `program`, which is next to `psql`, on this connection. `pg_dump` also needs
+    /// `--encoding`.
     pub fn client(&self, program: &str) -> Command {
         let mut command = pg_tools::command(&self.program.with_file_name(program));
         command
             .arg("--no-password")
             .arg(format!("--dbname={}", self.connection));
         command.envs(self.environment.clone());
+        command.env("PGCLIENTENCODING", "SQL_ASCII");
         command
     }
 
@@ -113,7 +120,7 @@ impl Psql {
         written.map_err(|error| could_not_run("psql", &error))
     }
 
-    /// The output lines of one query.
+    /// The output lines of one query, whose text is not converted in either direction.
     pub fn lines(&self, query: &str) -> Result<Vec<String>, Failure> {
         let (child, mut input) = self.start(Stdio::piped())?;
         let written = writeln!(input, "{SETTINGS}{query}");
@@ -129,14 +136,32 @@ impl Psql {
             .collect())
     }
 
-    /// The rows of one query, which has no final semicolon, by their column names.
-    pub fn rows<T: serde::de::DeserializeOwned>(&self, query: &str) -> Result<Vec<T>, Failure> {
-        let parse = |line: String| {
-            serde_json::from_str(&line)
-                .map_err(|_| Failure::local(format!("unexpected output from psql: {line:?}")))
-        };
-        let lines = self.lines(&format!("SELECT row_to_json(q) FROM ({query}) q;"))?;
-        lines.into_iter().map(parse).collect()
+    /// Like [`Psql::lines`], but the server converts the query and its result from and to UTF-8.
+    pub fn utf8_lines(&self, query: &str) -> Result<Vec<String>, Failure> {
+        self.lines(&format!("{USE_UTF8}{query}"))
+    }
+
+    /// The rows of one query, which has no final semicolon, by their column names. Its text is not converted.
+    pub fn rows<T: DeserializeOwned>(&self, query: &str) -> Result<Vec<T>, Failure> {
+        parse_rows(&self.lines(&as_json(query))?)
+    }
+
+    /// Like [`Psql::rows`], with the conversion of [`Psql::utf8_lines`].
+    pub fn utf8_rows<T: DeserializeOwned>(&self, query: &str) -> Result<Vec<T>, Failure> {
+        parse_rows(&self.utf8_lines(&as_json(query))?)
+    }
+
+    /// Has the server convert a name that the user has typed to `encoding`, which is that of a database or a dump.
+    pub fn encode(&self, name: &str, encoding: &str) -> Result<Vec<u8>, Failure> {
+        if name.is_ascii() || encoding == "UTF8" {
+            return Ok(name.as_bytes().to_vec());
+        }
+        self.numbers(&format!(
+            "SELECT get_byte(bytes, n) FROM convert(decode('{}', 'hex'), 'UTF8', {}) AS bytes, \
+             generate_series(0, length(bytes) - 1) AS n ORDER BY n;",
+            hex(name.as_bytes()),
+            pg_quote::literal(encoding)
+        ))
     }
 
     fn numbers<T: std::str::FromStr>(&self, query: &str) -> Result<Vec<T>, Failure> {
@@ -181,7 +206,7 @@ impl Psql {
 
     /// The names of the partitions of `tables` that are not among `tables`.
     pub(super) fn other_partitions(&self, toc: &Toc, tables: &[&Entry]) -> Result<Vec<String>, Failure> {
-        self.lines(&format!(
+        self.utf8_lines(&format!(
             "WITH live AS (SELECT to_regclass(format('%I.%I', nsp, name)) AS rel FROM {}) \
              SELECT relid FROM live, pg_partition_tree(rel) EXCEPT SELECT rel FROM live ORDER BY 1;",
             objects(toc, tables)
@@ -201,7 +226,7 @@ impl Psql {
                 objects(toc, entries)
             )
         };
-        self.lines(&format!(
+        self.utf8_lines(&format!(
             "WITH RECURSIVE named (rel) AS ({} UNION SELECT inhrelid::regclass FROM named JOIN pg_inherits ON inhparent = rel) \
              SELECT rel FROM ({}) AS replaced (rel) WHERE rel IS NOT NULL EXCEPT TABLE named ORDER BY 1;",
             live(roots),
@@ -210,9 +235,30 @@ impl Psql {
     }
 }
 
-/// The session settings that precede every script.
-pub(super) const SETTINGS: &str =
-    "SET search_path = pg_catalog, pg_temp; SET statement_timeout = 0; SET client_min_messages = warning;\n";
+/// The session settings that precede every script. The encoding is repeated, because a connection string overrides
+/// `PGCLIENTENCODING`.
+pub(super) const SETTINGS: &str = "SET client_encoding = SQL_ASCII; SET search_path = pg_catalog, pg_temp; \
+    SET statement_timeout = 0; SET client_min_messages = warning;\n";
+
+/// Switches to UTF-8, unless the server cannot convert the database's text. `\gset` keeps the result out of the output.
+const USE_UTF8: &str = "SELECT set_config('client_encoding', CASE WHEN getdatabaseencoding() IN ('SQL_ASCII', 'MULE_INTERNAL') \
+    THEN 'SQL_ASCII' ELSE 'UTF8' END, false) AS pgctl_encoding \\gset\n";
+
+fn as_json(query: &str) -> String {
+    format!("SELECT row_to_json(q) FROM ({query}) q;")
+}
+
+fn parse_rows<T: DeserializeOwned>(lines: &[String]) -> Result<Vec<T>, Failure> {
+    let parse = |line: &String| {
+        serde_json::from_str::<T>(line)
+            .map_err(|_| Failure::local(format!("unexpected output from psql: {line:?}")))
+    };
+    lines.iter().map(parse).collect()
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
 
 /// A `FROM` item `o` with one row for each entry: `id`, `kind`, `nsp`, `name`, and its position `n`, from 1.
 ///
@@ -221,15 +267,9 @@ pub(super) fn objects(toc: &Toc, entries: &[&Entry]) -> String {
     let ids: Vec<String> = entries.iter().map(|entry| entry.id.to_string()).collect();
     // Formats one field of all entries as an SQL array of hexadecimal strings, such as `'{"6162","63"}'::text[]`.
     let hex_array = |field: fn(&Entry) -> &[u8]| {
-        let hex = |entry: &&Entry| {
-            field(entry)
-                .iter()
-                .map(|byte| format!("{byte:02x}"))
-                .collect::<String>()
-        };
         let values: Vec<String> = entries
             .iter()
-            .map(|entry| format!("\"{}\"", hex(entry)))
+            .map(|entry| format!("\"{}\"", hex(field(entry))))
             .collect();
         format!("'{{{}}}'::text[]", values.join(","))
     };
@@ -248,4 +288,22 @@ pub(super) fn objects(toc: &Toc, entries: &[&Entry]) -> String {
         hex_array(|entry| &entry.schema),
         hex_array(|entry| &entry.name)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_program_inherits_an_encoding() {
+        let psql = Psql {
+            program: "psql".into(),
+            connection: "shop".to_owned(),
+            environment: Vec::new(),
+        };
+        for command in [psql.command(), psql.client("pg_restore")] {
+            let encoding = command.get_envs().find(|(name, _)| *name == "PGCLIENTENCODING");
+            assert_eq!(encoding.and_then(|(_, value)| value?.to_str()), Some("SQL_ASCII"));
+        }
+    }
 }

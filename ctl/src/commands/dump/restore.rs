@@ -295,7 +295,7 @@ async fn load_from_work_dir(
         };
         // pgctl restores selected tables itself, with the rows from this archive. For selected schemas, it passes a
         // list of entries to `pg_restore`.
-        let selection = Selection::of(&archive.toc, requested_entries(&archive.toc, args)?);
+        let selection = Selection::of(&archive.toc, requested_entries(&archive.toc, args, target)?);
         if !args.table.is_empty() {
             return table_restore::load(&archive, selection, Rows::Archive, target, args.clean);
         }
@@ -427,7 +427,7 @@ async fn load_globals(repository: &Repository, dump: &Dump, target: &Psql) -> Re
 }
 
 /// Returns the table-of-contents entries that `--table` and `--schema` select. Fails if a name matches nothing.
-fn requested_entries<'a>(toc: &'a Toc, args: &Args) -> Result<Vec<&'a Entry>, Failure> {
+fn requested_entries<'a>(toc: &'a Toc, args: &Args, target: &Psql) -> Result<Vec<&'a Entry>, Failure> {
     let not_found = |kind: &str, name: &str| {
         Failure::refused(
             &format!("no-such-{kind}"),
@@ -437,7 +437,7 @@ fn requested_entries<'a>(toc: &'a Toc, args: &Args) -> Result<Vec<&'a Entry>, Fa
     // Collect the entries of the selected schemas.
     let mut candidates = Vec::new();
     for schema in &args.schema {
-        let name = schema.as_bytes();
+        let name = target.encode(schema, &toc.encoding)?;
         let belongs_to_schema =
             |entry: &Entry| entry.schema == name || (entry.kind == "SCHEMA" && entry.name == name);
         if !toc.entries.iter().any(belongs_to_schema) {
@@ -456,10 +456,15 @@ fn requested_entries<'a>(toc: &'a Toc, args: &Args) -> Result<Vec<&'a Entry>, Fa
     let mut tables = Vec::new();
     for table in &args.table {
         // Try the argument as a bare table name first, then as `SCHEMA.TABLE`.
+        let name = target.encode(table, &toc.encoding)?;
         let before = tables.len();
-        tables.extend(candidates.iter().filter(|entry| entry.name == table.as_bytes()));
+        tables.extend(candidates.iter().filter(|entry| entry.name == name));
         if tables.len() == before {
-            tables.extend(candidates.iter().filter(|entry| entry.qualified_name() == *table));
+            tables.extend(
+                candidates
+                    .iter()
+                    .filter(|entry| [entry.schema.as_slice(), entry.name.as_slice()].join(&b'.') == name),
+            );
         }
         if tables.len() == before {
             return Err(not_found("table", table));

@@ -110,7 +110,8 @@ pub(super) async fn run(globals: &Globals, request: &ExtractRequest) -> Result<(
 
     let temp_server = planned.start().await?;
     eprintln!("extracting data with pg_dump");
-    let (file, report) = match Source::new(&temp_server, &database).extract(&tables, sink) {
+    let extracted = Source::new(&temp_server, &database).and_then(|source| source.extract(&tables, sink));
+    let (file, report) = match extracted {
         Ok(extracted) => extracted,
         Err(failure) => {
             temp_server.keep();
@@ -158,10 +159,12 @@ fn danger(target: &Target, destination: Kinship, lacks_commits: bool) -> Option<
 struct Source<'a> {
     temp_server: &'a RestoredServer<'a>,
     psql: Psql,
+    /// The database's encoding, which can represent all of its text. Every dump uses it.
+    encoding: String,
 }
 
 impl<'a> Source<'a> {
-    fn new(temp_server: &'a RestoredServer<'a>, database: &str) -> Source<'a> {
+    fn new(temp_server: &'a RestoredServer<'a>, database: &str) -> Result<Source<'a>, Failure> {
         let connection = format!(
             "host={} port={PORT} user={} dbname={}",
             pg_quote::conninfo_value(&temp_server.socket_dir().to_string_lossy()),
@@ -172,7 +175,12 @@ impl<'a> Source<'a> {
         let psql = environment
             .postgres
             .connect(environment.program("psql"), &connection);
-        Source { temp_server, psql }
+        let encoding = psql.lines("SHOW server_encoding")?.concat();
+        Ok(Source {
+            temp_server,
+            psql,
+            encoding,
+        })
     }
 
     /// Extracts `tables`, or else the whole database. Returns the path of the written file, or an empty string.
@@ -240,8 +248,7 @@ impl<'a> Source<'a> {
         command
             .arg("--strict-names")
             .args(relations.iter().map(|relation| table_option(relation)))
-            // Names from one archive are passed to the next pg_dump in the encoding of the database.
-            .env_remove("PGCLIENTENCODING")
+            .arg(format!("--encoding={}", self.encoding))
             .stdin(Stdio::null());
         command
     }
@@ -271,10 +278,15 @@ impl<'a> Source<'a> {
             Failure::local(format!("could not create file \"{}\": {error}", path.display()))
         })?;
         let mut command = self.custom_format_dump_command(&[]);
-        command
-            .envs(self.psql.environment_for_names())
-            .args(["--section=pre-data", "--section=post-data", "--no-blobs"])
-            .args(patterns.iter().map(|pattern| format!("--table={pattern}")));
+        command.envs(self.psql.environment_for_names()).args([
+            "--section=pre-data",
+            "--section=post-data",
+            "--no-blobs",
+        ]);
+        for pattern in patterns {
+            let option = self.psql.encode(&format!("--table={pattern}"), &self.encoding)?;
+            command.arg(OsString::from_vec(option));
+        }
         succeeded("pg_dump", command.stdout(file).status())?;
         self.open(os_account::open(&path))
     }
