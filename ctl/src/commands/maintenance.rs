@@ -96,23 +96,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let is_time_up = || args.lasts.is_some_and(|lasts| run_started.elapsed() >= lasts);
     let server = Server::select(globals, &args.string).await?;
     let client = server.connect(None).await?;
-    if !query_bool(&client, IS_PRIMARY).await? {
-        return Err(Failure::Refused {
-            id: "not-the-primary".to_owned(),
-            message: "cannot run maintenance on a standby".to_owned(),
-            hint: "Run the command on the primary (see \"pgctl list\"). Its changes are replicated to the standbys.".to_owned(),
-        });
-    }
-    let mut databases: Vec<String> = query(&client, DATABASES)
-        .await?
-        .values()
-        .map_err(unexpected_result)?;
-    databases.retain(|database| args.database.is_empty() || args.database.contains(database));
-    if let Some(missing) = args.database.iter().find(|name| !databases.contains(*name)) {
-        return Err(Failure::usage(format!(
-            "database \"{missing}\" does not exist or does not accept connections"
-        )));
-    }
+    require_primary(&client).await?;
+    let databases = select_databases(&client, &args.database).await?;
     let (tables_query, command) = match args.what {
         Operation::Vacuum => (TO_VACUUM, "VACUUM (ANALYZE, SKIP_LOCKED)"),
         Operation::Analyze => (TO_ANALYZE, "ANALYZE (SKIP_LOCKED)"),
@@ -165,6 +150,32 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         output::line("no table needs maintenance")?;
     }
     Ok(())
+}
+
+async fn require_primary(client: &Client) -> Result<(), Failure> {
+    if !query_bool(client, IS_PRIMARY).await? {
+        return Err(Failure::Refused {
+            id: "not-the-primary".to_owned(),
+            message: "cannot run maintenance on a standby".to_owned(),
+            hint: "Run the command on the primary (see \"pgctl list\"). Its changes are replicated to the standbys.".to_owned(),
+        });
+    }
+    Ok(())
+}
+
+/// Returns the `named` databases, or all if none is named, in the order of [`DATABASES`].
+async fn select_databases(client: &Client, named: &[String]) -> Result<Vec<String>, Failure> {
+    let mut databases: Vec<String> = query(client, DATABASES)
+        .await?
+        .values()
+        .map_err(unexpected_result)?;
+    databases.retain(|database| named.is_empty() || named.contains(database));
+    if let Some(missing) = named.iter().find(|name| !databases.contains(*name)) {
+        return Err(Failure::usage(format!(
+            "database \"{missing}\" does not exist or does not accept connections"
+        )));
+    }
+    Ok(databases)
 }
 
 fn quoted_table_name(row: &Row) -> Result<String, RowError> {

@@ -312,8 +312,14 @@ async fn follow(ctx: &CommandContext, request_id: &str, mut remaining: Vec<Strin
         tokio::time::sleep(POLL_INTERVAL).await;
         let cluster = session.cluster().await.unwrap_or_default();
         // `last_restart` is the outcome of the latest finished restart, and `restart` is the one in progress.
-        let ended = cluster.last_restart.filter(|last| last.request == request_id);
-        let active = cluster.restart.filter(|active| active.request == request_id);
+        let ended = cluster
+            .last_restart
+            .as_ref()
+            .filter(|last| last.request == request_id);
+        let active = cluster
+            .restart
+            .as_ref()
+            .filter(|active| active.request == request_id);
         if active.is_none() && ended.is_none() {
             // No agent has responded, or the one that did has not applied the request yet.
             if last_contact.elapsed() < CONTACT_TIMEOUT {
@@ -327,8 +333,8 @@ async fn follow(ctx: &CommandContext, request_id: &str, mut remaining: Vec<Strin
         last_contact = Instant::now();
         // `left` lists the nodes that have not restarted yet. A node that is no longer in it has restarted, unless the
         // restart has failed.
-        let not_yet_restarted = active.map(|active| active.left).unwrap_or_default();
-        let has_not_failed = ended.as_ref().is_none_or(|ended| ended.succeeded);
+        let not_yet_restarted = active.map(|active| active.left.clone()).unwrap_or_default();
+        let has_not_failed = ended.is_none_or(|ended| ended.succeeded);
         let restarted = remaining.extract_if(.., |name| has_not_failed && !not_yet_restarted.contains(name));
         for name in restarted {
             output::step(ctx.format, format!("{name}: restarted"))?;
@@ -352,25 +358,28 @@ async fn follow(ctx: &CommandContext, request_id: &str, mut remaining: Vec<Strin
         }
         if last_progress.elapsed() > WAIT_NOTICE_INTERVAL {
             last_progress = Instant::now();
-            for member in cluster
-                .members
-                .iter()
-                .filter(|it| remaining.contains(&it.name) && !it.trouble.is_empty())
-            {
-                eprintln!("{}: {}", member.name, limits::one_line(&member.trouble));
-            }
-            let problems = cluster.safety.iter().flat_map(|safety| &safety.problems);
-            for problem in
-                problems.filter(|it| remaining.first() == Some(&it.node) && it.id != "restart-pending")
-            {
-                eprintln!("{}: {}", problem.summary, limits::one_line(&problem.cause));
-            }
-            eprintln!(
-                "waiting for {} (see \"pgctl explain\"); the restart continues if this command exits",
-                remaining.join(", ")
-            );
+            print_wait_notice(&cluster, &remaining);
         }
     }
+}
+
+/// Shows what the `remaining` nodes are waiting for.
+fn print_wait_notice(cluster: &Cluster, remaining: &[String]) {
+    for member in cluster
+        .members
+        .iter()
+        .filter(|it| remaining.contains(&it.name) && !it.trouble.is_empty())
+    {
+        eprintln!("{}: {}", member.name, limits::one_line(&member.trouble));
+    }
+    let problems = cluster.safety.iter().flat_map(|safety| &safety.problems);
+    for problem in problems.filter(|it| remaining.first() == Some(&it.node) && it.id != "restart-pending") {
+        eprintln!("{}: {}", problem.summary, limits::one_line(&problem.cause));
+    }
+    eprintln!(
+        "waiting for {} (see \"pgctl explain\"); the restart continues if this command exits",
+        remaining.join(", ")
+    );
 }
 
 /// Summarizes a scheduled or running restart. In the protobuf message, `left` lists the nodes that remain, `turn` names

@@ -6,6 +6,7 @@
 
 mod backups;
 mod checklist;
+mod joining;
 mod machine;
 mod network;
 mod node_file;
@@ -19,16 +20,17 @@ mod token;
 mod volumes;
 mod wait;
 
+pub use joining::join;
+
 use crate::commands::safety;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::local_node::DEFAULT_CONFIG;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
-use crate::session::{Client, Intent, Session};
-use agent_core::cluster::{ClusterRecord, InitialState};
+use crate::session::Session;
+use agent_core::cluster::InitialState;
 use node_file::{HBA, NodeFile};
-use proto::control::{AddMemberRequest, Cluster, JoinRequest, Member};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -191,20 +193,7 @@ pub async fn init(globals: &Globals, mut args: InitArgs) -> Result<(), Failure> 
         .reuse_node_that_has_left(args.rebuild.from_repository.is_none())?;
     let args = &args;
     let Options { node, config, .. } = &args.options;
-    if node.witness {
-        return Err(Failure::usage(
-            "the first node needs a database; add a witness with \"pgctl join --witness\"",
-        ));
-    }
-    if globals
-        .typed_cluster()
-        .is_some_and(|name| name != args.cluster_name.as_deref().unwrap_or("main"))
-    {
-        return Err(Failure::usage(
-            "cannot use option --cluster with init: name the new cluster with --cluster-name, and the source of \
-             --from-repository with --from-cluster",
-        ));
-    }
+    check_init_options(globals, args)?;
     let (mut file, rebuilt) = if let Some(location) = &args.rebuild.from_repository {
         let (file, rebuilt) = Box::pin(rebuild::run(globals.output, args, location)).await?;
         (file, Some(rebuilt))
@@ -276,6 +265,24 @@ pub async fn init(globals: &Globals, mut args: InitArgs) -> Result<(), Failure> 
     output::line(format!("sudo {command}"))
 }
 
+fn check_init_options(globals: &Globals, args: &InitArgs) -> Result<(), Failure> {
+    if args.options.node.witness {
+        return Err(Failure::usage(
+            "the first node needs a database; add a witness with \"pgctl join --witness\"",
+        ));
+    }
+    if globals
+        .typed_cluster()
+        .is_some_and(|name| name != args.cluster_name.as_deref().unwrap_or("main"))
+    {
+        return Err(Failure::usage(
+            "cannot use option --cluster with init: name the new cluster with --cluster-name, and the source of \
+             --from-repository with --from-cluster",
+        ));
+    }
+    Ok(())
+}
+
 /// Writes the files of a new cluster's first node, once all checks have passed.
 async fn configure_first_node(args: &InitArgs) -> Result<NodeFile, Failure> {
     let Options { node, config, .. } = &args.options;
@@ -328,158 +335,6 @@ async fn configure_first_node(args: &InitArgs) -> Result<NodeFile, Failure> {
     Ok(file)
 }
 
-/// Builds the `node.toml` of a node that joins `cluster`, with the files that it names.
-async fn configure_joining_node(
-    options: &Options,
-    member: &str,
-    (session, cluster): (&Session, &Cluster),
-    record: &Result<Option<ClusterRecord>, Failure>,
-) -> Result<(NodeFile, Vec<NewFile>), Failure> {
-    let mut node = options.node.clone();
-    // Clients of a virtual IP expect the same port on every node.
-    if let Ok(Some(record)) = record
-        && record.config.contains_key("address.primary")
-    {
-        node.port = node.port.or_else(|| Some(record.members.first()?.server()?.1));
-    }
-    let address = machine::address(&node, Some(member))?;
-    let mut file = NodeFile::new(&options.config, &node, &cluster.name, address, Some(cluster))?;
-    file.check_belongs_to(cluster)?;
-    // If a closed port has kept the record from arriving, this check names it.
-    network::check_ports(&file, Some((session, cluster))).await?;
-    let mut new_files = Vec::new();
-    match record.as_ref().map_err(Failure::clone)? {
-        Some(record) => {
-            let entries = Vec::from_iter(record.state.settings.get(HBA).iter().flat_map(|it| it.lines()));
-            node.allow
-                .retain(|it| !entries.contains(&node_file::hba_entry(it).as_str()));
-            new_files = shared::apply(&mut file, &record.config, &node)?;
-        }
-        None => eprintln!(
-            "warning: the agents are too old to send their configuration; copy the shared keys of node.toml"
-        ),
-    }
-    if node.repository.is_some() && !file.is_witness() && file.get(repositories::KEY).is_none() {
-        let mut entries = Vec::new();
-        repositories::apply_options(&mut entries, &node)?;
-        file.set(repositories::KEY, entries.into());
-    }
-    Ok((file, new_files))
-}
-
-/// Runs `pgctl join`: fetches the cluster secret, writes the configuration, registers the node and starts the agent.
-pub async fn join(globals: &Globals, mut args: JoinArgs) -> Result<(), Failure> {
-    args.options.reuse_node_that_has_left(true)?;
-    let Options { node, config, .. } = &args.options;
-    // Parse the argument as an agent's address. `parse` takes and returns a list, which here has one element.
-    let member = crate::context::parse([args.member.as_str()])?.concat();
-    let existing = NodeFile::existing(config, node, None)?;
-    let secret_file = existing
-        .as_ref()
-        .map_or_else(|| node_file::secret_file(config), NodeFile::secret_file);
-    // Fetch the cluster secret unless an earlier run has stored it.
-    let mut secret = None;
-    if !secret_file.exists() {
-        let token = args.token.read()?;
-        secret = new_secret_file(config, &fetch_secret(globals, &member, &token, config).await?)?;
-    }
-    let session = open_session(globals, &member, &secret_file)?;
-    let cluster = session.cluster().await.map_err(|failure| match failure {
-        Failure::Unreachable { tried }
-            if secret.is_none() && tried.iter().any(|it| it.is_authentication_error) =>
-        {
-            let text = format!(
-                "this machine is set up for another cluster, with the secret \"{}\"",
-                secret_file.display()
-            );
-            setup_error(text, node_file::UNDO_HINT)
-        }
-        failure => failure,
-    })?;
-    if globals.is_typed("cluster")
-        && let Some(selected) = globals.selected_cluster().await?
-    {
-        selected.check(
-            &format!("the agent at {member}"),
-            &cluster.name,
-            Some(&cluster.system_id),
-        )?;
-    }
-    // Reuse the `node.toml` of an earlier run or build a new one, and check it against the cluster.
-    let record = shared::fetch_record(&cluster, &secret_file, globals.timeout).await;
-    let (mut file, new_files) = match existing {
-        Some(file) => file.check_belongs_to(&cluster).map(|()| (file, Vec::new()))?,
-        None => configure_joining_node(&args.options, &member, (&session, &cluster), &record).await?,
-    };
-    let state = record?.unwrap_or_default().state;
-    prerequisites::check(&file, &state.settings)?;
-    file.check_allows(node, state.settings.get(HBA))?;
-    let expected = repositories::Expected {
-        known: &state.repositories,
-        system_id: Some(cluster.system_id.clone()).filter(|id| !id.is_empty()),
-        may_initialize: false,
-    };
-    repositories::check(&file, node, &expected)?;
-    // Write `node.toml` with the cluster's current members, so that the agent joins them.
-    file.list_members(&cluster)?;
-    file.install()?;
-    if file.could_bootstrap_alone()? {
-        return Err(setup_error(
-            format!(
-                "file \"{}\" lists no other node, so the agent would create a second cluster",
-                config.display()
-            ),
-            "Add the cluster's nodes to cluster.members, or move the file away.",
-        ));
-    }
-    // The checks have passed, so keep the new files.
-    new_files
-        .into_iter()
-        .chain(secret)
-        .try_for_each(NewFile::finish)?;
-    let name = file.name()?;
-    // Register the node with the cluster, unless an earlier run has done so.
-    if cluster.members.iter().all(|member| member.name != name) {
-        let request = AddMemberRequest {
-            request: Session::request_id(),
-            name: name.to_owned(),
-            peer: file.peer()?.to_owned(),
-            witness: file.is_witness(),
-            ..AddMemberRequest::default()
-        };
-        session
-            .call(Intent::Write, async |mut client: Client| {
-                client.add_member(request.clone()).await
-            })
-            .await?;
-    }
-    let is_started = service::start(&args.options)?;
-    if is_started && !args.options.no_wait {
-        let local = session.for_endpoint(file.peer()?.to_owned(), globals.timeout);
-        wait::until_ready(&session, &local, name, has_joined).await?;
-    }
-    match globals.output {
-        Format::Json => output::json(&serde_json::json!({ "node": name, "started": is_started })),
-        Format::Table => output::line(format!(
-            "node \"{name}\" is a member of cluster \"{}\"",
-            cluster.name
-        )),
-    }
-}
-
-/// Returns whether `member` votes and, if it is a standby, streams on the primary's timeline. A restored standby streams
-/// for a moment on each earlier timeline, and a delayed one reaches the current timeline only after its delay.
-fn has_joined(cluster: &Cluster, member: &Member) -> bool {
-    let primary = cluster.members.iter().find(|it| it.holder);
-    let need_not_follow = member.holder || member.kind == "witness" || member.tags.contains_key("delay");
-    let is_ready = match member.state.as_str() {
-        "streaming" => need_not_follow || primary.is_none_or(|it| it.timeline <= member.timeline),
-        "running" => need_not_follow,
-        _ => false,
-    };
-    member.voter && is_ready
-}
-
 /// Creates a session with one agent that authenticates with the credential in `secret_file`.
 fn open_session(globals: &Globals, agent: &str, secret_file: &Path) -> Result<Session, Failure> {
     // `None`: no cluster name is needed to find the file. `false`: do not connect in plaintext.
@@ -524,23 +379,6 @@ fn private_file(path: &Path, text: &str, mode: u32) -> Result<NewFile, Failure> 
     let mut file = NewFile::create(path, mode)?;
     file.write(text.as_bytes()).map_err(failed)?;
     Ok(file)
-}
-
-/// Uses the join token as a temporary credential to fetch the cluster secret from the agent at `member`.
-async fn fetch_secret(
-    globals: &Globals,
-    member: &str,
-    token: &str,
-    config: &Path,
-) -> Result<String, Failure> {
-    let path = config.with_file_name(format!("invitation-{}", std::process::id()));
-    // A session reads its credential from a file. This one is never finished, so it is deleted on return.
-    let _invitation = private_file(&path, &token::credential(token)?, 0o600)?;
-    let rpc = async |mut client: Client| client.join(JoinRequest {}).await;
-    Ok(open_session(globals, member, &path)?
-        .call(Intent::Write, rpc)
-        .await?
-        .secret)
 }
 
 fn absolute(path: &Path) -> Result<PathBuf, Failure> {

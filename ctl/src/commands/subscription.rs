@@ -187,15 +187,30 @@ impl Create {
     async fn run(&self, globals: &Globals) -> Result<(), Failure> {
         let subscriber = Server::select(globals, &self.string).await?.connect(None).await?;
         let publisher = Server::parse(&self.from)?.connect(None).await?;
-        // Check that the publications exist on the publisher.
-        let names: Vec<String> = self
+        self.require_publications(&publisher).await?;
+        self.require_tables(&publisher, &subscriber).await?;
+        // This statement cannot run in a transaction block.
+        rows_with_user_path(&subscriber, &self.sql()).await?;
+        wait_for_apply_worker(&subscriber, &self.name).await?;
+        output::line(format!(
+            "subscription \"{}\" created; \"pgctl subscription show\" shows its progress",
+            self.name
+        ))
+    }
+
+    fn publication_literals(&self) -> String {
+        let literals: Vec<String> = self
             .publications
             .iter()
             .map(|publication| literal(publication))
             .collect();
-        let names = names.join(", ");
+        literals.join(", ")
+    }
+
+    async fn require_publications(&self, publisher: &Client) -> Result<(), Failure> {
+        let names = self.publication_literals();
         let existing = rows(
-            &publisher,
+            publisher,
             &format!("SELECT pubname FROM pg_publication WHERE pubname IN ({names})"),
         )
         .await?;
@@ -210,13 +225,18 @@ impl Create {
                     .to_owned(),
             });
         }
-        // Check that each published table exists on the subscriber.
+        Ok(())
+    }
+
+    /// Fails unless each published table exists on the subscriber.
+    async fn require_tables(&self, publisher: &Client, subscriber: &Client) -> Result<(), Failure> {
+        let names = self.publication_literals();
         let published = format!(
             "SELECT DISTINCT format('%I.%I', schemaname, tablename) FROM pg_publication_tables WHERE pubname IN ({names})"
         );
         let mut missing = Vec::new();
-        for table in values::<String>(&publisher, &published).await? {
-            if !relation_exists(&subscriber, &table).await? {
+        for table in values::<String>(publisher, &published).await? {
+            if !relation_exists(subscriber, &table).await? {
                 missing.push(table);
             }
         }
@@ -233,27 +253,23 @@ impl Create {
                 ),
             });
         }
-        // Create the subscription. By default it would confirm changes that a failover can discard.
-        // `name` quotes an SQL identifier.
+        Ok(())
+    }
+
+    /// By default, a subscription would confirm changes that a failover can discard.
+    fn sql(&self) -> String {
         let publications: Vec<String> = self
             .publications
             .iter()
             .map(|publication| name(publication))
             .collect();
-        let sql = format!(
+        format!(
             "CREATE SUBSCRIPTION {} CONNECTION {} PUBLICATION {} WITH (copy_data = {}, synchronous_commit = on)",
             name(&self.name),
             literal(&self.from),
             publications.join(", "),
             !self.no_copy
-        );
-        // This statement cannot run in a transaction block.
-        rows_with_user_path(&subscriber, &sql).await?;
-        wait_for_apply_worker(&subscriber, &self.name).await?;
-        output::line(format!(
-            "subscription \"{}\" created; \"pgctl subscription show\" shows its progress",
-            self.name
-        ))
+        )
     }
 }
 
@@ -285,7 +301,6 @@ async fn wait_for_apply_worker(subscriber: &Client, subscription: &str) -> Resul
 }
 
 async fn show(globals: &Globals, connection_string: &str) -> Result<(), Failure> {
-    let format = globals.output;
     let client = Server::select(globals, connection_string)
         .await?
         .connect(None)
@@ -310,9 +325,13 @@ async fn show(globals: &Globals, connection_string: &str) -> Result<(), Failure>
             conflicts: counters.and_then(|counters| counters.conflicts),
         });
     }
-    if format == Format::Json {
-        return output::json(&subscriptions);
+    match globals.output {
+        Format::Json => output::json(&subscriptions),
+        Format::Table => print_table(subscriptions),
     }
+}
+
+fn print_table(subscriptions: Vec<Subscription>) -> Result<(), Failure> {
     let unknown = |count: Option<u64>| count.map_or_else(|| "unknown".to_owned(), |count| count.to_string());
     let lines = subscriptions.into_iter().map(|subscription| {
         let state = match (subscription.enabled, subscription.runs) {

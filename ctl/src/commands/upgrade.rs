@@ -2,7 +2,7 @@
 //!
 //! The agents do the work: they build a new cluster next to the old one. The cutover switches clients to it, and a
 //! rollback switches them back. Most subcommands only send an action in the `order` field of the `Direct` RPC, and
-//! `execute_request` then polls the upgrade's phase until it shows success or failure.
+//! `execution` then polls the upgrade's phase until it shows success or failure.
 //!
 //! There are two methods:
 //!
@@ -14,6 +14,7 @@
 //! With both, the cutover leads to phase `switched`, in which the new cluster serves clients, and `finish` leads to
 //! `finished`.
 
+mod execution;
 mod plan;
 mod preflight;
 mod replacement;
@@ -25,26 +26,21 @@ use crate::inapplicable::Inapplicable;
 use crate::output::{self, Format, confirm};
 use crate::preflight::{Consent, Unattended};
 use crate::session::{Intent, Session};
+use execution::Goal;
 use preflight::Step;
 use proto::upgrade::upgrade_client::UpgradeClient;
 use proto::upgrade::{CompareRequest, DirectRequest, StartRequest, Status, StatusRequest, UpgradeState};
 use reports::{print_cutover_result, print_finished, show};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tonic::Response;
 use tonic::transport::Channel;
 
 /// The interval between status requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a phase may last before a notice is printed.
-const WAIT_NOTICE_INTERVAL: Duration = Duration::from_secs(20);
 /// The number of polls to wait for the measured write downtime.
 const DOWNTIME_POLLS: u32 = 25;
 /// Replaces `DOWNTIME_POLLS` after `pg_upgrade`, when the new servers must start first.
 const IN_PLACE_DOWNTIME_POLLS: u32 = 600;
-/// The number of polls to wait for the reason why a request was not executed.
-const REASON_POLLS: u32 = 15;
-/// How long the agents may be unavailable after they have accepted a request.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for requests that make an agent inspect every database.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -191,122 +187,135 @@ type Client = UpgradeClient<Channel>;
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let session = globals.session()?;
-    let pass = async |step, consent: Consent, question| {
-        let mut upgrade = status(&session).await?.upgrade;
-        // A real request is checked by the Raft leader, whose state can be newer.
-        if consent.dry_run {
-            upgrade = Some(preflight::check(step, upgrade)?);
-        }
-        let preflight = preflight::describe(&session, step, upgrade.as_ref()).await;
-        preflight.pass(globals.output, consent, question, Unattended::Refuse)
-    };
     match &args.command {
         Command::Plan(args) => plan::run(globals, args).await,
         Command::Start(args) => start(globals, args).await,
         Command::Status => show(globals.output, &status(&session).await?),
-        Command::Cutover(answer) => {
-            let in_place = is_in_place(&session).await?;
-            // `reverted_phases` are the phases to which a failed cutover returns, and `max_polls` limits the wait for
-            // the measured downtime.
-            let (question, reverted_phases, max_polls) = match in_place {
-                true => (
-                    "Switch to the new version? The database is unavailable until pg_upgrade completes.",
-                    &["ready", "building"][..],
-                    IN_PLACE_DOWNTIME_POLLS,
-                ),
-                false => (
-                    "Switch all clients to the new cluster?",
-                    &["following"][..],
-                    DOWNTIME_POLLS,
-                ),
-            };
-            if in_place {
-                // Agents of release 0.3.0 do not refuse this loss.
-                output::warn_unlogged("the cutover");
-            }
-            pass(Step::Cutover, answer.consent, question).await?;
-            let state = execute_request(
-                &session,
-                answer.request("cutover"),
-                &["switched"],
-                reverted_phases,
-            )
-            .await?;
-            let state = wait_for_downtime(&session, state, max_polls).await;
-            // After `pg_upgrade`, a rollback loses writes, and may be impossible.
-            let message = match in_place || state.can_roll_back == Some(false) {
-                true => "the new cluster is serving clients",
-                false => "the new cluster is serving clients; `pgctl upgrade rollback` switches them back",
-            };
-            print_cutover_result(globals.output, &state, message)
+        Command::Cutover(args) if is_in_place(&session).await? => {
+            cut_over_in_place(globals, &session, args).await
         }
+        Command::Cutover(args) => cut_over(globals, &session, args).await,
         Command::Rollback(args) if is_in_place(&session).await? => {
-            let question =
-                "Switch all clients back to the old version and lose all writes since the cutover?";
-            output::warn_unlogged("the rollback");
-            Inapplicable("after --pg-upgrade").warn("--accept", !args.answer.accept.is_empty());
-            let mut consent = args.answer.consent;
-            // Without `--accept-data-loss`, the agent rejects the request, so no prompt is needed.
-            consent.yes |= !args.accept_data_loss;
-            pass(Step::Rollback, consent, question).await?;
-            // Both lists of phases are empty: success means that the upgrade no longer exists, and there is no phase
-            // that indicates failure, because this rollback cannot be reverted. An agent that still shows `switched` is
-            // only lagging.
-            let request = DirectRequest {
-                accept_data_loss: args.accept_data_loss,
-                ..request("rollback")
-            };
-            execute_request(&session, request, &[], &[]).await?;
-            let message = "the old version is serving clients again, and the new cluster is removed";
-            output::step(globals.output, message)?;
-            output::changed(globals.output, true)
+            roll_back_in_place(globals, &session, args).await
         }
-        // With logical replication, a rollback succeeds in phase `following`, and has failed if it stays `switched`.
-        Command::Rollback(args) => {
-            Inapplicable("without --pg-upgrade").warn("--accept-data-loss", args.accept_data_loss);
-            let question = "Switch all clients back to the old cluster?";
-            pass(Step::Rollback, args.answer.consent, question).await?;
-            let state = execute_request(
-                &session,
-                args.answer.request("rollback"),
-                &["following"],
-                &["switched"],
-            )
-            .await?;
-            let state = wait_for_downtime(&session, state, DOWNTIME_POLLS).await;
-            print_cutover_result(
-                globals.output,
-                &state,
-                "the old cluster is serving clients again, and the new cluster replicates from it",
-            )
-        }
+        Command::Rollback(args) => roll_back(globals, &session, args).await,
         Command::Pause => send_command(globals, "pause").await,
         Command::Resume => send_command(globals, "resume").await,
         Command::Compare => compare(globals).await,
-        Command::Abort(answer) => {
-            let question = "Abort the upgrade and remove the new cluster?";
-            pass(Step::Abort, answer.consent, question).await?;
-            // With no phases given, this waits until the upgrade no longer exists.
-            execute_request(&session, request("abort"), &[], &[]).await?;
-            let message = "upgrade aborted; each node removes its part of the new cluster";
-            output::step(globals.output, message)?;
-            output::changed(globals.output, true)
-        }
-        Command::Finish(answer) => {
-            let question = "Finish the upgrade? Rollback will no longer be possible.";
-            pass(Step::Finish, answer.consent, question).await?;
-            let old = session.cluster().await?;
-            let state =
-                execute_request(&session, answer.request("finish"), &["finished"], &["switched"]).await?;
-            if state.replace {
-                // The upgrade was started with `--replace`, so wait for the new cluster to move to the original ports.
-                replacement::wait(&session, &old).await?;
-            }
-            if globals.output == Format::Json {
-                return output::json(&state);
-            }
-            print_finished(&state)
-        }
+        Command::Abort(args) => abort(globals, &session, args.consent).await,
+        Command::Finish(args) => finish(globals, &session, args).await,
+    }
+}
+
+/// Shows what `step` changes, and asks `question`.
+async fn approve(
+    globals: &Globals,
+    session: &Session,
+    step: Step,
+    consent: Consent,
+    question: &str,
+) -> Result<(), Failure> {
+    let mut upgrade = status(session).await?.upgrade;
+    // A real request is checked by the Raft leader, whose state can be newer.
+    if consent.dry_run {
+        upgrade = Some(preflight::check(step, upgrade)?);
+    }
+    let preflight = preflight::describe(session, step, upgrade.as_ref()).await;
+    preflight.pass(globals.output, consent, question, Unattended::Refuse)
+}
+
+async fn cut_over(globals: &Globals, session: &Session, args: &AcceptArgs) -> Result<(), Failure> {
+    let question = "Switch all clients to the new cluster?";
+    approve(globals, session, Step::Cutover, args.consent, question).await?;
+    let goal = Goal::Phase {
+        reached: "switched",
+        reverted: &["following"],
+    };
+    let state = execution::execute(session, args.request("cutover"), goal).await?;
+    let state = wait_for_downtime(session, state, DOWNTIME_POLLS).await;
+    let message = match state.can_roll_back {
+        Some(false) => "the new cluster is serving clients",
+        _ => "the new cluster is serving clients; `pgctl upgrade rollback` switches them back",
+    };
+    print_cutover_result(globals.output, &state, message)
+}
+
+async fn cut_over_in_place(globals: &Globals, session: &Session, args: &AcceptArgs) -> Result<(), Failure> {
+    // Agents of release 0.3.0 do not refuse this loss.
+    output::warn_unlogged("the cutover");
+    let question = "Switch to the new version? The database is unavailable until pg_upgrade completes.";
+    approve(globals, session, Step::Cutover, args.consent, question).await?;
+    let goal = Goal::Phase {
+        reached: "switched",
+        reverted: &["ready", "building"],
+    };
+    let state = execution::execute(session, args.request("cutover"), goal).await?;
+    let state = wait_for_downtime(session, state, IN_PLACE_DOWNTIME_POLLS).await;
+    // The message offers no rollback, because that loses writes and may be impossible.
+    print_cutover_result(globals.output, &state, "the new cluster is serving clients")
+}
+
+async fn roll_back(globals: &Globals, session: &Session, args: &RollbackArgs) -> Result<(), Failure> {
+    Inapplicable("without --pg-upgrade").warn("--accept-data-loss", args.accept_data_loss);
+    let question = "Switch all clients back to the old cluster?";
+    approve(globals, session, Step::Rollback, args.answer.consent, question).await?;
+    let goal = Goal::Phase {
+        reached: "following",
+        reverted: &["switched"],
+    };
+    let state = execution::execute(session, args.answer.request("rollback"), goal).await?;
+    let state = wait_for_downtime(session, state, DOWNTIME_POLLS).await;
+    let message = "the old cluster is serving clients again, and the new cluster replicates from it";
+    print_cutover_result(globals.output, &state, message)
+}
+
+async fn roll_back_in_place(
+    globals: &Globals,
+    session: &Session,
+    args: &RollbackArgs,
+) -> Result<(), Failure> {
+    let question = "Switch all clients back to the old version and lose all writes since the cutover?";
+    output::warn_unlogged("the rollback");
+    Inapplicable("after --pg-upgrade").warn("--accept", !args.answer.accept.is_empty());
+    let mut consent = args.answer.consent;
+    // Without `--accept-data-loss`, the agent rejects the request, so no prompt is needed.
+    consent.yes |= !args.accept_data_loss;
+    approve(globals, session, Step::Rollback, consent, question).await?;
+    let request = DirectRequest {
+        accept_data_loss: args.accept_data_loss,
+        ..request("rollback")
+    };
+    execution::execute(session, request, Goal::Removed).await?;
+    let message = "the old version is serving clients again, and the new cluster is removed";
+    output::step(globals.output, message)?;
+    output::changed(globals.output, true)
+}
+
+async fn abort(globals: &Globals, session: &Session, consent: Consent) -> Result<(), Failure> {
+    let question = "Abort the upgrade and remove the new cluster?";
+    approve(globals, session, Step::Abort, consent, question).await?;
+    execution::execute(session, request("abort"), Goal::Removed).await?;
+    let message = "upgrade aborted; each node removes its part of the new cluster";
+    output::step(globals.output, message)?;
+    output::changed(globals.output, true)
+}
+
+async fn finish(globals: &Globals, session: &Session, args: &AcceptArgs) -> Result<(), Failure> {
+    let question = "Finish the upgrade? Rollback will no longer be possible.";
+    approve(globals, session, Step::Finish, args.consent, question).await?;
+    let old = session.cluster().await?;
+    let goal = Goal::Phase {
+        reached: "finished",
+        reverted: &["switched"],
+    };
+    let state = execution::execute(session, args.request("finish"), goal).await?;
+    if state.replace {
+        // Wait for the new cluster to move to the original ports.
+        replacement::wait(session, &old).await?;
+    }
+    match globals.output {
+        Format::Json => output::json(&state),
+        Format::Table => print_finished(&state),
     }
 }
 
@@ -322,27 +331,6 @@ async fn call_upgrade<T>(
 async fn status(session: &Session) -> Result<Status, Failure> {
     let rpc = async |mut client: Client| client.get_status(StatusRequest {}).await;
     call_upgrade(session, Intent::Read, rpc).await
-}
-
-/// Returns the status after a request was accepted, retrying while the agents are unavailable. A failure to read it
-/// does not mean that the request failed.
-async fn status_with_retries(session: &Session) -> Result<Status, Failure> {
-    let rpc = async |mut client: Client| client.get_status(StatusRequest {}).await;
-    let begun = Instant::now();
-    loop {
-        match call_upgrade(session, Intent::Confirm, rpc).await {
-            Err(_) if begun.elapsed() < RECONNECT_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
-            answer => return answer.map_err(|failure| unconfirmed_result(&failure.message())),
-        }
-    }
-}
-
-/// Returns the failure for a request that was accepted, but whose result is unknown.
-fn unconfirmed_result(cause: &str) -> Failure {
-    Failure::Unknown {
-        message: format!("could not confirm the result of the accepted request: {cause}"),
-        hint: "Check \"pgctl upgrade status\" and \"pgctl events\".".to_owned(),
-    }
 }
 
 /// Returns whether the upgrade converts the data with `pg_upgrade` during the cutover.
@@ -434,110 +422,6 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
                 "Check whether a client wrote to the subscribing cluster. Run `pgctl upgrade abort` and start again."
                     .to_owned(),
         }),
-    }
-}
-
-/// Sends a request and waits for its result.
-///
-/// The request succeeds when the phase is in `success_phases`, or, if `success_phases` is empty, when the upgrade no
-/// longer exists. It fails when the phase is in `reverted_phases` and the request is no longer pending.
-async fn execute_request(
-    session: &Session,
-    request: DirectRequest,
-    success_phases: &[&str],
-    reverted_phases: &[&str],
-) -> Result<UpgradeState, Failure> {
-    let rpc = async |mut client: Client| client.direct(request.clone()).await;
-    let mut latest_status = match call_upgrade(session, Intent::Write, rpc).await {
-        // The request ID makes a second attempt safe.
-        Err(unknown @ Failure::Unknown { .. }) => {
-            call_upgrade(session, Intent::Write, rpc).await.or(Err(unknown))?
-        }
-        answer => answer?,
-    };
-    let mut last_note = String::new();
-    let mut last_upgrade_state = None;
-    let mut reason_polls_left = REASON_POLLS;
-    // The current phase, and when it began or was last mentioned in a notice.
-    let mut phase_and_notice_time = (String::new(), Instant::now());
-    loop {
-        let Some(upgrade) = latest_status.upgrade else {
-            // The agent reports no upgrade. After a finish with `--replace`, that means success: only an agent that has
-            // already moved to the new cluster reports none.
-            if let Some(finishing) =
-                last_upgrade_state.filter(|it: &UpgradeState| it.replace && request.order == "finish")
-            {
-                return Ok(UpgradeState {
-                    phase: "finished".to_owned(),
-                    phase_enum: proto::upgrade::Phase::Finished.into(),
-                    ..finishing
-                });
-            }
-            // Otherwise, the upgrade's absence means success only if the caller expects no phase.
-            if !success_phases.is_empty() {
-                return Err(unconfirmed_result("the agent reports no upgrade in progress"));
-            }
-            session.wait_until_visible().await;
-            return Ok(UpgradeState::default());
-        };
-        last_upgrade_state = Some(upgrade.clone());
-        // Keep the user informed: print a notice if a phase lasts long, and each new note from the agent.
-        if phase_and_notice_time.0 != upgrade.phase {
-            phase_and_notice_time = (upgrade.phase.clone(), Instant::now());
-        } else if phase_and_notice_time.1.elapsed() > WAIT_NOTICE_INTERVAL {
-            phase_and_notice_time.1 = Instant::now();
-            eprintln!(
-                "still {}: see `pgctl explain` for the reason; the operation continues if you interrupt this command",
-                output::escape_control(&upgrade.phase)
-            );
-        }
-        // The request has failed if the upgrade is back in its earlier phase and no action (`order`) is pending.
-        let has_failed = reverted_phases.contains(&upgrade.phase.as_str()) && upgrade.order.is_empty();
-        if upgrade.note != last_note && !upgrade.note.is_empty() && !has_failed {
-            eprintln!(
-                "{}: {}",
-                output::escape_control(&upgrade.phase),
-                output::escape_control(&upgrade.note)
-            );
-            last_note.clone_from(&upgrade.note);
-        }
-        // The request has succeeded.
-        if success_phases.contains(&upgrade.phase.as_str()) {
-            // Wait until every agent reports the result, except after a finish with `--replace`, when the agents are
-            // moving to the new cluster.
-            if !(upgrade.replace && upgrade.phase == "finished") {
-                session.wait_until_visible().await;
-            }
-            return Ok(upgrade);
-        }
-        if has_failed {
-            // The reason is recorded shortly after the request is cleared, so wait for it briefly.
-            if upgrade.note.is_empty() && reason_polls_left > 0 {
-                reason_polls_left -= 1;
-                tokio::time::sleep(POLL_INTERVAL).await;
-                latest_status = status_with_retries(session).await?;
-                continue;
-            }
-            let message = match upgrade.note.as_str() {
-                "" => "clients were not switched: the agent performing the operation exited".to_owned(),
-                why => why.to_owned(),
-            };
-            return Err(Failure::Refused {
-                id: "not-carried-out".to_owned(),
-                message,
-                hint: failed_request_hint(&upgrade).to_owned(),
-            });
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-        latest_status = status_with_retries(session).await?;
-    }
-}
-
-/// An error without a lag means that replication has stopped, so that repeating the request does not help.
-fn failed_request_hint(upgrade: &UpgradeState) -> &'static str {
-    match !upgrade.error.is_empty() && upgrade.lag_bytes.is_none() {
-        true => "Replication between the clusters has stopped: see `pgctl upgrade status`. No data was lost.",
-        false => "Fix the cause, then run the command again. No data was lost.",
     }
 }
 

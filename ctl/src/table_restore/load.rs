@@ -11,6 +11,7 @@ use super::toc::{Entry, Toc};
 use super::{Report, could_not_run, succeeded};
 use crate::failure::Failure;
 use crate::output;
+use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Write};
 use std::process::{Command, Stdio};
 
@@ -42,7 +43,34 @@ pub fn load(
     let mut report = Report::default();
     let replaced = if clean { selection.relations() } else { Vec::new() };
     let absent_from_target = target.absent(toc, &[selection.prerequisites(), replaced.clone()].concat())?;
-    // A table whose rows the source lacks is restored empty, unless that would replace an existing table.
+    let dropped: Vec<&Entry> = replaced
+        .iter()
+        .copied()
+        .filter(|it| !absent_from_target.contains(&it.id))
+        .collect();
+    check_missing_rows(&selection, rows, &dropped, &mut report)?;
+    for warning in selection.not_restored() {
+        report.warn(warning);
+    }
+    adapt_to_target(&mut selection, &absent_from_target, &mut report);
+    if clean {
+        selection.check_replaceable(target, &mut report)?;
+        for relation in &dropped {
+            eprintln!("replacing {}", output::escape_control(&relation.describe()));
+        }
+    }
+    let counts = run_transaction(archive, &selection, rows, &replaced, target)?;
+    report.set_counts(&counts);
+    Ok(report)
+}
+
+/// A table whose rows the source lacks is restored empty, unless it is among the existing ones that would be `dropped`.
+fn check_missing_rows(
+    selection: &Selection<'_>,
+    rows: Rows<'_>,
+    dropped: &[&Entry],
+    report: &mut Report,
+) -> Result<(), Failure> {
     for table in selection.tables() {
         let has_rows = match rows {
             Rows::Archive => selection.data_of(table).is_some(),
@@ -51,7 +79,7 @@ pub fn load(
         if has_rows {
             continue;
         }
-        if clean && !absent_from_target.contains(&table.id) {
+        if dropped.iter().any(|it| it.id == table.id) {
             return Err(Failure::Refused {
                 id: "no-table-data".to_owned(),
                 message: format!("cannot replace {}: the source does not contain its rows", table.describe()),
@@ -65,16 +93,13 @@ pub fn load(
             table.describe()
         ));
     }
-    for warning in selection.not_restored() {
-        report.warn(warning);
-    }
-    // Adapt to objects that the target lacks: create them if possible, or omit links to them, such as foreign keys.
+    Ok(())
+}
+
+/// Adds the prerequisites that are `absent` from the target, or else omits links to them, such as foreign keys.
+fn adapt_to_target(selection: &mut Selection<'_>, absent: &BTreeSet<u32>, report: &mut Report) {
     let prerequisites = selection.prerequisites().into_iter().map(|entry| entry.id);
-    let (added, removed) = selection.adapt(
-        &prerequisites
-            .filter(|id| absent_from_target.contains(id))
-            .collect(),
-    );
+    let (added, removed) = selection.adapt(&prerequisites.filter(|id| absent.contains(id)).collect());
     for (omitted_link, needed) in removed {
         let (omitted_link, needed) = (omitted_link.describe(), needed.describe());
         report.warn(format!(
@@ -87,17 +112,19 @@ pub fn load(
             output::escape_control(&entry.describe())
         );
     }
-    if clean {
-        selection.check_replaceable(target, &mut report)?;
-        for relation in replaced.iter().filter(|it| !absent_from_target.contains(&it.id)) {
-            eprintln!("replacing {}", output::escape_control(&relation.describe()));
-        }
-    }
+}
 
-    // Run the transaction.
+/// Returns the row counts of the source.
+fn run_transaction<'a>(
+    archive: &Archive,
+    selection: &Selection<'a>,
+    rows: Rows<'_>,
+    replaced: &[&Entry],
+    target: &Psql,
+) -> Result<Vec<(&'a Entry, u64)>, Failure> {
     let (mut psql, input) = target.start(Stdio::null())?;
     // Without the final COMMIT, the server rolls everything back.
-    let sent = write_transaction(archive, &selection, rows, &replaced, BufWriter::new(input));
+    let sent = write_transaction(archive, selection, rows, replaced, BufWriter::new(input));
     let exit_status = psql.wait();
     // If `psql` lost its connection or was killed after the `COMMIT` was sent, the outcome is unknown.
     if sent.is_ok()
@@ -109,15 +136,13 @@ pub fn load(
                 .to_owned(),
         });
     }
-    let counts = succeeded("psql", exit_status)
+    succeeded("psql", exit_status)
         .and(sent)
         .map_err(|failure| Failure::Refused {
             id: "local".to_owned(),
             message: format!("could not load the tables: {}", failure.message()),
             hint: "The target database was not changed.".to_owned(),
-        })?;
-    report.set_counts(&counts);
-    Ok(report)
+        })
 }
 
 impl Selection<'_> {

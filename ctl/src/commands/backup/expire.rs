@@ -99,6 +99,31 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         false => which.open_each_to_change().await?,
     };
     let notice = super::notice::of(&repositories, Some(agent_core::cluster::JobKind::Expire));
+    let archives = archives(args, repositories).await?;
+    let preflight = Preflight::of_archives(archives.iter().map(|archive| &archive.opened));
+    if is_dry_run {
+        preflight.print();
+    } else {
+        let preflight = with_expired(preflight, &archives, &running_backups).await?;
+        let mut consent = args.consent;
+        consent.yes |= !preflight.has_changes();
+        preflight.pass(format, consent, "Expire these objects?", Unattended::Proceed)?;
+    }
+    let mut results = Vec::new();
+    for archive in &archives {
+        results.push(expire_one(args, archive, &running_backups).await?);
+    }
+    if !is_dry_run {
+        super::notice::send(globals, notice).await;
+    }
+    match format {
+        Format::Json => output::json(&results),
+        Format::Table => results.iter().try_for_each(print),
+    }
+}
+
+/// Returns the incarnations that have a policy: the selected ones, and those that their aborted upgrades have left.
+async fn archives(args: &Args, repositories: Vec<OpenedRepository>) -> Result<Vec<Archive>, Failure> {
     let mut aborted = Vec::new();
     for opened in repositories.iter().filter(|_| args.which.incarnation.is_none()) {
         match opened.aborted_upgrades().await {
@@ -130,57 +155,39 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             args.which.config.display()
         )));
     }
-    let preflight = Preflight::of_archives(archives.iter().map(|archive| &archive.opened));
-    if is_dry_run {
-        preflight.print();
-    } else {
-        let (preflight, mut consent) = (
-            with_expired(preflight, &archives, &running_backups).await?,
-            args.consent,
-        );
-        consent.yes |= !preflight.has_changes();
-        preflight.pass(format, consent, "Expire these objects?", Unattended::Proceed)?;
-    }
-    let mut results = Vec::new();
-    for Archive {
-        opened,
-        policy,
-        is_aborted,
-    } in archives
-    {
-        let meter = Mutex::new(Meter::new(&opened.config.name));
-        let report_progress = |text: String| {
-            if let Ok(mut meter) = meter.lock() {
-                meter.update(text);
-            }
-        };
-        report_progress("scanning repository".to_owned());
-        let expiry = expire_with_progress(
-            &opened.repository,
-            &opened.incarnation_key,
-            &policy,
-            now_ms(),
-            &running_backups,
-            is_dry_run,
-            &|deleted| report_progress(format!("{deleted} objects deleted")),
-        )
-        .await
-        .map_err(repository_failure)?;
-        drop(meter);
-        results.push(RepositoryExpiry {
-            repository: opened.config.name,
-            aborted_upgrade: is_aborted.then(|| opened.incarnation_key.to_string()),
-            preview: is_dry_run,
-            expiry,
-        });
-    }
-    if !is_dry_run {
-        super::notice::send(globals, notice).await;
-    }
-    match format {
-        Format::Json => output::json(&results),
-        Format::Table => results.iter().try_for_each(print),
-    }
+    Ok(archives)
+}
+
+async fn expire_one(
+    args: &Args,
+    archive: &Archive,
+    running_backups: &[String],
+) -> Result<RepositoryExpiry, Failure> {
+    let opened = &archive.opened;
+    let meter = Mutex::new(Meter::new(&opened.config.name));
+    let report_progress = |text: String| {
+        if let Ok(mut meter) = meter.lock() {
+            meter.update(text);
+        }
+    };
+    report_progress("scanning repository".to_owned());
+    let expiry = expire_with_progress(
+        &opened.repository,
+        &opened.incarnation_key,
+        &archive.policy,
+        now_ms(),
+        running_backups,
+        args.consent.dry_run,
+        &|deleted| report_progress(format!("{deleted} objects deleted")),
+    )
+    .await
+    .map_err(repository_failure)?;
+    Ok(RepositoryExpiry {
+        repository: opened.config.name.clone(),
+        aborted_upgrade: archive.is_aborted.then(|| opened.incarnation_key.to_string()),
+        preview: args.consent.dry_run,
+        expiry,
+    })
 }
 
 /// Checks that every repository permits deletions, and adds what will expire in it.
@@ -263,7 +270,37 @@ fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
     for kept in &expiry.verdict.kept {
         output::one_line(format!("  keep    {}  {}", kept.backup, reasons(kept)))?;
     }
-    for expiring in &expiry.going {
+    print_expiring_backups(result)?;
+    let segments = expired_segments(expiry);
+    if segments > 0 {
+        output::line(format!(
+            "  expire  WAL that is no longer needed: {segments} segments, {}",
+            bytes(expiry.wal_bytes)
+        ))?;
+    }
+    print_expiring_others(expiry)?;
+    for item in &expiry.put_off {
+        output::line(format!("  deletion postponed: {}: {}", item.backup, item.why))?;
+    }
+    for id in &expiry.rescued {
+        output::line(format!("  no longer marked for deletion: {id}"))?;
+    }
+    print_windows(expiry)?;
+    let deleted = &expiry.deleted;
+    if !result.preview {
+        output::line(format!(
+            "  deleted: {} backups, {} segments, {} other objects, {}",
+            deleted.backups.len(),
+            deleted.segments,
+            deleted.beside,
+            bytes(deleted.stored_bytes)
+        ))?;
+    }
+    Ok(())
+}
+
+fn print_expiring_backups(result: &RepositoryExpiry) -> Result<(), Failure> {
+    for expiring in &result.expiry.going {
         // `marked_ms` is set if an earlier run marked the backup, and `due_ms` is when its grace period ends.
         let state = match (expiring.marked_ms, expiring.finished) {
             (None, _) if result.preview => {
@@ -283,13 +320,11 @@ fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
             bytes(expiring.stored_bytes)
         ))?;
     }
-    let segments = expired_segments(expiry);
-    if segments > 0 {
-        output::line(format!(
-            "  expire  WAL that is no longer needed: {segments} segments, {}",
-            bytes(expiry.wal_bytes)
-        ))?;
-    }
+    Ok(())
+}
+
+/// Prints one line for each kind of object other than backups and WAL.
+fn print_expiring_others(expiry: &ExpiryReport) -> Result<(), Failure> {
     for (kind, label) in AUXILIARY_LABELS {
         let items: Vec<&ExpiringItem> = expiry.beside.iter().filter(|item| item.sort == kind).collect();
         let marked = items.iter().filter(|item| item.marked_ms.is_some()).count();
@@ -303,12 +338,10 @@ fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
             time(first_due_ms)
         ))?;
     }
-    for item in &expiry.put_off {
-        output::line(format!("  deletion postponed: {}: {}", item.backup, item.why))?;
-    }
-    for id in &expiry.rescued {
-        output::line(format!("  no longer marked for deletion: {id}"))?;
-    }
+    Ok(())
+}
+
+fn print_windows(expiry: &ExpiryReport) -> Result<(), Failure> {
     for (when, windows) in [("before", &expiry.before), ("after", &expiry.after)] {
         let Some(windows) = windows else { continue };
         if windows.is_empty() {
@@ -320,16 +353,6 @@ fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
                 format_window(window)
             ))?;
         }
-    }
-    let deleted = &expiry.deleted;
-    if !result.preview {
-        output::line(format!(
-            "  deleted: {} backups, {} segments, {} other objects, {}",
-            deleted.backups.len(),
-            deleted.segments,
-            deleted.beside,
-            bytes(deleted.stored_bytes)
-        ))?;
     }
     Ok(())
 }

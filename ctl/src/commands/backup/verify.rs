@@ -57,48 +57,18 @@ fn percent(text: &str) -> Result<f64, ArgError> {
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let (format, which) = (globals.output, args.which.select(globals).await?);
-    // The day number selects the sample, so that each day verifies a different part.
-    let round = u64::try_from(now_ms() / DAY_MS).unwrap_or(0);
-    let sample = args.share.map(|part| Sample {
-        fraction: part,
-        round,
-    });
     let opened = match args.repair {
         true => which.open_each_to_change().await?,
         false => which.open_each().await?,
     };
     let sources = sources(args, &which, &opened).await?;
+    // The day number selects the sample, so that each day verifies a different part.
+    let round = u64::try_from(now_ms() / DAY_MS).unwrap_or(0);
     let mut results = Vec::new();
     for target in &opened {
-        let name = &target.config.name;
-        let mut meter = Meter::new(name);
-        let progress = |read, all| meter.update(format!("{} of {}", bytes(read), bytes(all)));
-        let mut verified = verify(
-            &target.repository,
-            &target.incarnation_key,
-            sample,
-            args.id.as_deref(),
-            progress,
-        )
-        .await
-        .map_err(repository_failure)?;
-        drop(meter);
+        let mut verified = verify_one(args, target, round).await?;
         if args.repair && approve_repairs(format, args, target, &verified)? {
-            repair(
-                &target.repository,
-                &target.incarnation_key,
-                &sources,
-                &mut verified.findings,
-            )
-            .await
-            .map_err(repository_failure)?;
-            encrypt_in_place(
-                &target.repository.accepting_unencrypted(&args.accept_unencrypted),
-                &target.incarnation_key,
-                &mut verified.findings,
-            )
-            .await
-            .map_err(repository_failure)?;
+            repair_one(args, target, &sources, &mut verified).await?;
         }
         if !args.consent.dry_run
             && let Err(error) =
@@ -107,7 +77,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             eprintln!("warning: could not record which backups are damaged: {error}");
         }
         results.push(RepositoryVerification {
-            repository: name.clone(),
+            repository: target.config.name.clone(),
             verified,
         });
     }
@@ -127,6 +97,48 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             eprintln!("warning: repository \"{}\": {warning}", target.repository);
         }
     }
+    reject_remaining_defects(args, &results)
+}
+
+async fn verify_one(args: &Args, target: &OpenedRepository, round: u64) -> Result<VerifyReport, Failure> {
+    let sample = args.share.map(|fraction| Sample { fraction, round });
+    let mut meter = Meter::new(&target.config.name);
+    let progress = |read, all| meter.update(format!("{} of {}", bytes(read), bytes(all)));
+    let verified = verify(
+        &target.repository,
+        &target.incarnation_key,
+        sample,
+        args.id.as_deref(),
+        progress,
+    )
+    .await;
+    verified.map_err(repository_failure)
+}
+
+/// Replaces damaged objects from `sources`, and encrypts the accepted ones. Records each repair in its finding.
+async fn repair_one(
+    args: &Args,
+    target: &OpenedRepository,
+    sources: &[Repository],
+    verified: &mut VerifyReport,
+) -> Result<(), Failure> {
+    repair(
+        &target.repository,
+        &target.incarnation_key,
+        sources,
+        &mut verified.findings,
+    )
+    .await
+    .map_err(repository_failure)?;
+    let accepting = target.repository.accepting_unencrypted(&args.accept_unencrypted);
+    encrypt_in_place(&accepting, &target.incarnation_key, &mut verified.findings)
+        .await
+        .map_err(repository_failure)?;
+    Ok(())
+}
+
+/// Fails if a finding was not repaired. Damage takes precedence over missing encryption.
+fn reject_remaining_defects(args: &Args, results: &[RepositoryVerification]) -> Result<(), Failure> {
     let all = results.iter().flat_map(|target| &target.verified.findings);
     let (unencrypted, damaged): (Vec<_>, Vec<_>) = all
         .filter(|finding| finding.mended_from.is_none())

@@ -70,6 +70,18 @@ pub struct Args {
     which: RepositoryArgs,
 }
 
+impl Args {
+    /// Whether only some tables or schemas are restored.
+    fn is_partial(&self) -> bool {
+        !self.table.is_empty() || !self.schema.is_empty()
+    }
+
+    /// Whether `dump` cannot be streamed into a `pg_restore` with this many `jobs`.
+    fn needs_work_dir(&self, dump: &Dump, jobs: u32) -> bool {
+        jobs > 1 || dump.format == DumpFormat::Directory || self.is_partial()
+    }
+}
+
 /// The JSON output of the command.
 #[derive(Serialize)]
 struct Restored<'a> {
@@ -99,16 +111,15 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             ),
         )
     })?;
-    let is_partial = !args.table.is_empty() || !args.schema.is_empty();
     check_options(globals, args, &dump)?;
-    let needs_work_dir = args.jobs > 1 || dump.format == DumpFormat::Directory || is_partial;
+    let needs_work_dir = args.needs_work_dir(&dump, args.jobs);
     if let Some(path) = args.file.as_ref().or(needs_work_dir.then_some(&args.work_dir)) {
         require_volume(&which.config, path)?;
     }
     // Warn about the risks of letting `pg_restore --clean` replace existing objects.
     if args.clean && args.table.is_empty() && !dump.database.is_empty() {
         eprintln!("warning: if the dump was taken on a standby, any unlogged tables will be empty");
-        if args.jobs > 1 && is_partial {
+        if args.jobs > 1 && args.is_partial() {
             eprintln!("warning: --jobs has no effect, because the schema is replaced in one transaction");
         }
     }
@@ -133,38 +144,70 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         }
         (None, Some(dbname)) => {
             let target = approved_destination(format, args, &which, (&opened, &dump), dbname)?;
-            let run = async |mut command: Command, target: &Psql, jobs| {
-                command.arg("--exit-on-error");
-                if jobs > 1 || dump.format == DumpFormat::Directory || is_partial {
-                    command.arg(format!("--jobs={jobs}"));
-                    return load_from_work_dir(command, &opened.repository, &dump, target, args).await;
-                }
-                load(command, &opened.repository, &dump)
-                    .await
-                    .map(|()| Report::default())
+            let load = DatabaseLoad {
+                format,
+                args,
+                repository: &opened.repository,
+                dump: &dump,
             };
-            let load = async |target: &Psql| {
-                let mut command = target.client("pg_restore");
-                // With `-o json`, standard output must stay valid JSON.
-                if format == Format::Json {
-                    command.stdout(std::io::stderr());
-                }
-                run(command, target, args.jobs).await
-            };
-            let report = if !args.table.is_empty() {
-                load(&target).await?
-            } else if !args.clean {
-                load(&target).await.map_err(partial_load_failure)?
-            } else if !is_partial && let Some(replacement) = Replacement::begin(&target)? {
-                let report = load(&replacement.new).await?;
-                replacement.finish().map(|()| report)?
-            } else {
-                let (objects, command) = ObjectReplacement::begin(&target)?;
-                objects.finish(run(command, &target, 1).await)?
-            };
+            let report = Box::pin(load.run(&target)).await?;
             report_loaded(format, &dump, report)
         }
         (None, None) => Err(Failure::usage("either --file or --connection is required")),
+    }
+}
+
+/// The load of a database's dump, after its destination has been approved.
+struct DatabaseLoad<'a> {
+    format: Format,
+    args: &'a Args,
+    repository: &'a Repository,
+    dump: &'a Dump,
+}
+
+impl DatabaseLoad<'_> {
+    async fn run(&self, target: &Psql) -> Result<Report, Failure> {
+        // Selected tables are always loaded in one transaction, which also drops them for `--clean`.
+        if !self.args.table.is_empty() {
+            return self.load_into(target).await;
+        }
+        if !self.args.clean {
+            return self.load_into(target).await.map_err(partial_load_failure);
+        }
+        if !self.args.is_partial()
+            && let Some(replacement) = Replacement::begin(target)?
+        {
+            let report = self.load_into(&replacement.new).await?;
+            return replacement.finish().map(|()| report);
+        }
+        let (objects, command) = ObjectReplacement::begin(target)?;
+        let restored = self.run_pg_restore(command, target, 1).await;
+        objects.finish(restored)
+    }
+
+    /// Has `pg_restore` connect to `target` itself.
+    async fn load_into(&self, target: &Psql) -> Result<Report, Failure> {
+        let mut command = target.client("pg_restore");
+        // With `-o json`, standard output must stay valid JSON.
+        if self.format == Format::Json {
+            command.stdout(std::io::stderr());
+        }
+        self.run_pg_restore(command, target, self.args.jobs).await
+    }
+
+    async fn run_pg_restore(
+        &self,
+        mut command: Command,
+        target: &Psql,
+        jobs: u32,
+    ) -> Result<Report, Failure> {
+        command.arg("--exit-on-error");
+        if self.args.needs_work_dir(self.dump, jobs) {
+            command.arg(format!("--jobs={jobs}"));
+            return load_from_work_dir(command, self.repository, self.dump, target, self.args).await;
+        }
+        load(command, self.repository, self.dump).await?;
+        Ok(Report::default())
     }
 }
 
@@ -285,7 +328,7 @@ async fn load_from_work_dir(
     }
     // For a partial restore, select entries from the archive's table of contents.
     let mut report = Report::default();
-    if !args.table.is_empty() || !args.schema.is_empty() {
+    if args.is_partial() {
         let archive = if dump.format == DumpFormat::Directory {
             Archive::in_directory(&source, program(args, "pg_restore"))?
         } else {

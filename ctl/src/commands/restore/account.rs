@@ -11,6 +11,14 @@ use std::process::Command;
 
 pub(super) struct Account(User);
 
+/// Who has chosen a path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ChosenBy {
+    User,
+    /// Such a path is untrusted.
+    Backup,
+}
+
 impl Account {
     /// Chooses `--os-user`, then `postgres.os_user`, then `postgres`. Returns `None` if the caller is not root and
     /// therefore runs the server.
@@ -60,9 +68,8 @@ impl Account {
         })
     }
 
-    /// Creates a directory for this account, or makes it the owner of an existing empty one. `from_backup` means that
-    /// the path comes from the backup and not from the user, so it is untrusted.
-    pub(super) fn provide_dir(&self, path: &Path, from_backup: bool) -> Result<(), Failure> {
+    /// Creates a directory for this account, or makes it the owner of an existing empty one.
+    pub(super) fn provide_dir(&self, path: &Path, chosen_by: ChosenBy) -> Result<(), Failure> {
         let to_failure = |error: io::Error| {
             Failure::local(format!(
                 "could not create directory \"{}\": {error}",
@@ -92,7 +99,7 @@ impl Account {
         // Do not resolve symbolic links in the path, because their owners determine whether root may follow them.
         let absolute = std::path::absolute(path).map_err(to_failure)?;
         let provide = || managed::provide_dir(&absolute);
-        let provided = if from_backup {
+        let provided = if chosen_by == ChosenBy::Backup {
             let is_own = |()| match absolute.metadata()?.uid() == self.0.uid.as_raw() {
                 true => Ok(()),
                 false => Err(io::ErrorKind::PermissionDenied.into()),

@@ -1,6 +1,6 @@
 //! Restores the files of a planned backup into a directory, and configures their recovery.
 
-use super::account::Account;
+use super::account::{Account, ChosenBy};
 use super::planning::PreparedPlan;
 use super::recovery_config::{self, Purpose};
 use crate::failure::Failure;
@@ -86,11 +86,16 @@ impl FileRestore<'_> {
     }
 
     fn provide_directories(&self, into: &Path, account: &Account) -> Result<(), Failure> {
-        // The flag marks a path as untrusted. That of a tablespace that is not remapped comes from the backup.
         for mapping in self.mappings {
-            account.provide_dir(&mapping.to, mapping.to == mapping.from)?;
+            let is_remapped = mapping.to != mapping.from;
+            let chosen_by = if is_remapped {
+                ChosenBy::User
+            } else {
+                ChosenBy::Backup
+            };
+            account.provide_dir(&mapping.to, chosen_by)?;
         }
-        account.provide_dir(into, false)?;
+        account.provide_dir(into, ChosenBy::User)?;
         // Take over the existing files for a delta restore. Older pgctl releases may have left them owned by root.
         let has_data = ["global/pg_control", "pgctl.restoring"].map(|name| into.join(name).exists());
         if self.delta && has_data.contains(&true) {

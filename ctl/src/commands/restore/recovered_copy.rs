@@ -4,7 +4,7 @@
 //! The work is done in a private directory, so no agent can find an unfinished copy. The server accepts no network
 //! connections and runs no background workers meanwhile.
 
-use super::account::Account;
+use super::account::{Account, ChosenBy};
 use super::files::FileRestore;
 use super::isolation::{append, comment_out};
 use super::planning::{PreparedPlan, plan_restore};
@@ -183,9 +183,8 @@ impl PlannedCopy {
         self.planned.describe()
     }
 
-    /// Checks that the files can be restored into `work_dir/data`. Returns the tablespace locations, and whether the
-    /// directory has the files of an earlier attempt.
-    pub fn check(&self, work_dir: &Path) -> Result<(Vec<TablespaceMapping>, bool), Failure> {
+    /// Checks that the files can be restored into `work_dir/data`. Returns the tablespace locations.
+    pub fn check(&self, work_dir: &Path) -> Result<Vec<TablespaceMapping>, Failure> {
         pg_temp_server::check_socket_dir(work_dir).map_err(failed("use the data directory's path"))?;
         let has_files = std::fs::read_dir(work_dir).is_ok_and(|mut it| it.next().is_some());
         if has_files && !work_dir.join(Self::WORK_DIR_MARKER).exists() {
@@ -195,24 +194,23 @@ impl PlannedCopy {
             )));
         }
         let server = TempServer::in_dir(work_dir);
-        let delta = server.data_dir().join("global/pg_control").exists();
         let mappings = tablespaces::map_locations(&self.tablespace_map, &self.planned)?;
         tablespaces::check(
             server.data_dir(),
-            delta,
+            has_earlier_attempt(&server),
             &self.tablespace_map,
             &self.planned,
             &mappings,
         )?;
-        Ok((mappings, delta))
+        Ok(mappings)
     }
 
     /// Restores the files into `work_dir/data`, reusing those of an interrupted attempt.
     pub async fn restore(self, work_dir: &Path) -> Result<RestoredCopy, Failure> {
         let account = Account::resolve(None, None)?;
-        let (mappings, delta) = self.check(work_dir)?;
+        let mappings = self.check(work_dir)?;
         match &account {
-            Some(account) => account.provide_dir(work_dir, false)?,
+            Some(account) => account.provide_dir(work_dir, ChosenBy::User)?,
             None => std::fs::create_dir_all(work_dir).map_err(failed("create the working directory"))?,
         }
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
@@ -227,7 +225,7 @@ impl PlannedCopy {
             mappings: &mappings,
             account: account.as_ref(),
             purpose: Purpose::Node { socket_dir: work_dir },
-            delta,
+            delta: has_earlier_attempt(&server),
         };
         restore.run(server.data_dir()).await?;
         Ok(RestoredCopy {
@@ -237,6 +235,10 @@ impl PlannedCopy {
             plan: self.planned.plan,
         })
     }
+}
+
+fn has_earlier_attempt(server: &TempServer) -> bool {
+    server.data_dir().join("global/pg_control").exists()
 }
 
 impl RestoredCopy {
@@ -262,23 +264,7 @@ impl RestoredCopy {
             command
         };
         self.server.recover(postgres).await.map_err(failure)?;
-        let reached = query(&login, REACHED_SQL)
-            .await?
-            .one()
-            .map_err(unexpected_result)?;
-        let reached = Reached::from_row(&reached).map_err(unexpected_result)?;
-        if reached.timeline.0 <= options.highest_timeline.0 {
-            return Err(Failure::local(format!(
-                "the restored server chose timeline {:08X}, which is in use",
-                reached.timeline.0
-            )));
-        }
-        super::planning::check_reached(&self.plan, reached.end)?;
-        let last_commit = reached
-            .last_commit
-            .as_deref()
-            .unwrap_or("none since the backup began");
-        eprintln!("recovered; last replayed commit: {last_commit}");
+        self.check_reached(&login, options.highest_timeline).await?;
         let parameters = self
             .disable_missing_paths(&login, options.lacks_certificate)
             .await?;
@@ -291,6 +277,40 @@ impl RestoredCopy {
             .shut_down()
             .await
             .map_err(failed("shut down the restored server"))?;
+        self.finish_configuration(options)?;
+        os_account::open(self.data_dir())
+            .and_then(|directory| Ok(nix::unistd::syncfs(directory)?))
+            .map_err(failed("flush the restored files"))?;
+        Ok(Disabled {
+            subscriptions,
+            parameters,
+        })
+    }
+
+    /// Checks that recovery has reached its target, and that the new timeline is unused.
+    async fn check_reached(&self, login: &Target, highest_timeline: TimelineId) -> Result<(), Failure> {
+        let reached = query(login, REACHED_SQL)
+            .await?
+            .one()
+            .map_err(unexpected_result)?;
+        let reached = Reached::from_row(&reached).map_err(unexpected_result)?;
+        if reached.timeline.0 <= highest_timeline.0 {
+            return Err(Failure::local(format!(
+                "the restored server chose timeline {:08X}, which is in use",
+                reached.timeline.0
+            )));
+        }
+        super::planning::check_reached(&self.plan, reached.end)?;
+        let last_commit = reached
+            .last_commit
+            .as_deref()
+            .unwrap_or("none since the backup began");
+        eprintln!("recovered; last replayed commit: {last_commit}");
+        Ok(())
+    }
+
+    /// Removes the recovery settings, and those that must not apply in the new cluster.
+    fn finish_configuration(&self, options: &RecoveryOptions<'_>) -> Result<(), Failure> {
         RecoverySetup::clean_up(self.data_dir()).map_err(failed("remove the recovery settings"))?;
         let uses_archive = |name: &str| ARCHIVE_PARAMETERS.contains(&name) || name == "recovery_end_command";
         self.reset_alter_system(|name| {
@@ -308,13 +328,7 @@ impl RestoredCopy {
             append(&self.data_dir().join("postgresql.conf"), &text)
                 .map_err(failed("write postgresql.conf"))?;
         }
-        os_account::open(self.data_dir())
-            .and_then(|directory| Ok(nix::unistd::syncfs(directory)?))
-            .map_err(failed("flush the restored files"))?;
-        Ok(Disabled {
-            subscriptions,
-            parameters,
-        })
+        Ok(())
     }
 
     /// Comments out the operator's lines that name a missing certificate or directory, with which the server would not

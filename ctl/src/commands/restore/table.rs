@@ -47,63 +47,51 @@ enum Sink<'a> {
     File(&'a Path, NewFile),
 }
 
+/// An output that can take the data.
+struct CheckedOutput<'a> {
+    sink: Sink<'a>,
+    preflight: Preflight,
+    /// Set for `--clean`.
+    replaced: Option<Replaced>,
+}
+
+/// The database in which data is replaced.
+struct Replaced {
+    database: String,
+    kinship: Kinship,
+}
+
+impl Replaced {
+    /// Returns the confirmation prompt, and what happens if no user can answer it.
+    fn question(&self, danger: Option<&str>) -> (String, Unattended) {
+        let question = format!("Replace this data in database \"{}\"?", self.database);
+        match danger {
+            Some(danger) => (format!("{danger} {question}"), Unattended::Refuse),
+            None => (question, Unattended::Proceed),
+        }
+    }
+}
+
 pub(super) async fn run(globals: &Globals, request: &ExtractRequest) -> Result<(), Failure> {
     let format = globals.output;
     let (database, tables) = selection(request)?;
     let environment = Environment::check(globals, request).await?;
-    let (sink, preflight, replaced) = match &request.output {
-        ExtractOutput::File(path) => {
-            let preflight = Preflight::of_archives([&environment.sources.first]).database(&database);
-            let sink = Sink::File(path, NewFile::create(path, 0o600)?);
-            (
-                sink,
-                preflight.change("write", format!("file {}", path.display())),
-                None,
-            )
-        }
-        ExtractOutput::Database { connection, clean } => {
-            let psql = environment
-                .postgres
-                .connect(environment.program("psql"), connection);
-            let objects = match tables.is_empty() {
-                true => Objects::Database(&database),
-                false => Objects::Relations(&database, tables.iter().map(|it| Pattern::parse(it)).collect()),
-            };
-            let source = &environment.sources.first.incarnation_key;
-            let destination = Load {
-                source,
-                objects,
-                clean: *clean,
-            }
-            .check(&psql)?;
-            let name = destination.database.clone();
-            let replaced = clean.then_some((destination.database, destination.kinship));
-            (
-                Sink::Database {
-                    psql,
-                    name,
-                    clean: *clean,
-                },
-                destination.preflight,
-                replaced,
-            )
-        }
-    };
+    let CheckedOutput {
+        sink,
+        preflight,
+        replaced,
+    } = check_output(request, &environment, &database, &tables)?;
     let planned = PlannedServer::new(globals, request, &environment).await?;
-    planned
-        .planned
-        .describe()
-        .iter()
-        .for_each(|line| eprintln!("{line}"));
-    let lacks = planned.planned.lacks.clone();
-    let (mut consent, mut question, mut unattended) = (request.consent, String::new(), Unattended::Proceed);
-    consent.yes |= replaced.is_none();
-    if let Some((name, kinship)) = replaced {
-        question = format!("Replace this data in database \"{name}\"?");
-        if let Some(danger) = danger(&request.target, kinship, lacks.is_some()) {
-            (question, unattended) = (format!("{danger} {question}"), Unattended::Refuse);
-        }
+    for line in planned.planned.describe() {
+        eprintln!("{line}");
     }
+    let lacks = planned.planned.lacks.clone();
+    let mut consent = request.consent;
+    consent.yes |= replaced.is_none();
+    let (question, unattended) = match &replaced {
+        Some(replaced) => replaced.question(danger(&request.target, replaced.kinship, lacks.is_some())),
+        None => (String::new(), Unattended::Proceed),
+    };
     planned
         .describe(preflight)
         .pass(format, consent, &question, unattended)?;
@@ -133,6 +121,49 @@ pub(super) async fn run(globals: &Globals, request: &ExtractRequest) -> Result<(
     } else {
         output::line(format!("load the dump with: pg_restore -d DATABASE {file}"))
     }
+}
+
+/// Creates the output file, or checks the destination database, before anything is restored.
+fn check_output<'a>(
+    request: &'a ExtractRequest,
+    environment: &Environment,
+    database: &str,
+    tables: &[String],
+) -> Result<CheckedOutput<'a>, Failure> {
+    let (connection, clean) = match &request.output {
+        ExtractOutput::Database { connection, clean } => (connection, *clean),
+        ExtractOutput::File(path) => {
+            let preflight = Preflight::of_archives([&environment.sources.first]).database(database);
+            return Ok(CheckedOutput {
+                sink: Sink::File(path, NewFile::create(path, 0o600)?),
+                preflight: preflight.change("write", format!("file {}", path.display())),
+                replaced: None,
+            });
+        }
+    };
+    let psql = environment
+        .postgres
+        .connect(environment.program("psql"), connection);
+    let objects = match tables.is_empty() {
+        true => Objects::Database(database),
+        false => Objects::Relations(database, tables.iter().map(|it| Pattern::parse(it)).collect()),
+    };
+    let source = &environment.sources.first.incarnation_key;
+    let destination = Load {
+        source,
+        objects,
+        clean,
+    }
+    .check(&psql)?;
+    let name = destination.database.clone();
+    Ok(CheckedOutput {
+        sink: Sink::Database { psql, name, clean },
+        preflight: destination.preflight,
+        replaced: clean.then_some(Replaced {
+            database: destination.database,
+            kinship: destination.kinship,
+        }),
+    })
 }
 
 /// Returns why replacing the destination's data needs explicit consent, even in a script.

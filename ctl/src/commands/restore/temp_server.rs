@@ -2,7 +2,7 @@
 //!
 //! The server listens only on a Unix socket in a private directory, which also holds its data and tablespaces.
 
-use super::account::Account;
+use super::account::{Account, ChosenBy};
 use super::files::FileRestore;
 use super::incarnation::{self, Sources};
 use super::kept_copy::{self, LockedDir, Record, Wanted};
@@ -169,7 +169,7 @@ impl<'a> PlannedServer<'a> {
         })?;
         if let Some(account) = &environment.account {
             // This fails with a clear error if the account cannot enter a parent directory.
-            account.provide_dir(&self.dir, false)?;
+            account.provide_dir(&self.dir, ChosenBy::User)?;
         }
         let restore = FileRestore {
             config: &environment.config,

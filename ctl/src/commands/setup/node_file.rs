@@ -1,24 +1,22 @@
-//! Builds and writes `node.toml`, the agent's configuration file, for `pgctl init` and `pgctl join`.
-//!
-//! On a node that is already set up, it loads the existing file instead and checks it against the command-line options.
+//! `node.toml`, the agent's configuration file, as `pgctl init` and `pgctl join` load, change and write it.
 
-use super::{NodeOptions, absolute, machine, private_file, repositories, service, setup_error, volumes};
+mod given_options;
+mod new_node;
+
+use super::{NodeOptions, private_file, repositories, service, setup_error, volumes};
 use crate::failure::Failure;
 use crate::local_node::{self, is_listening};
 use crate::new_file::NewFile;
-use agent_core::cluster::InitialState;
-use node_toml::{Document, defaults};
+use node_toml::Document;
 use proto::control::Cluster;
 use repository::RepositoryConfig;
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value, toml};
 
 /// The sample `node.toml` that `make install` installs. If it is unedited, the node counts as not set up.
 const SAMPLE: &str = include_str!("../../../../deploy/node.toml");
-/// The `pg_hba.conf` address that matches every subnet of this machine.
-const OWN_SUBNETS: &str = "samenet";
 /// The value of `--allow` that adds no client network. It becomes `NO_HBA_ENTRY`, a comment that keeps `postgres.hba`
 /// from being empty, because the agent would then accept passwords from any address.
 const NO_NETWORK: &str = "none";
@@ -40,10 +38,6 @@ pub(super) struct NodeFile {
 /// Returns the default path of the cluster secret, next to the configuration file `config`.
 pub(super) fn secret_file(config: &Path) -> PathBuf {
     std::path::absolute(config.with_file_name("cluster.key")).unwrap_or_default()
-}
-
-fn path_string(path: &Path) -> String {
-    path.display().to_string()
 }
 
 impl NodeFile {
@@ -72,116 +66,9 @@ impl NodeFile {
             document,
             is_generated,
         };
-        // These helpers turn the options and the file's values into comparable strings.
-        let file_string =
-            |section: &str, key: &str| file.document.text(&format!("{section}.{key}")).map(str::to_owned);
-        let file_listen_address =
-            |section| file_string(section, "listen").and_then(|it| it.parse::<SocketAddr>().ok());
-        let file_port = |section| file_listen_address(section).map(|it| it.port().to_string());
-        let given_path = |path: &Option<PathBuf>| {
-            path.as_deref()
-                .and_then(|path| absolute(path).ok())
-                .as_deref()
-                .map(path_string)
-        };
-        let file_postgres_list = |key: &str| file.get(&format!("postgres.{key}")).map(Value::to_string);
-        let given_list = |items: Vec<String>| (!items.is_empty()).then(|| Value::from(items).to_string());
-        // Each entry is an option, its value on the command line, and its value in the file.
-        let comparisons = [
-            (
-                "--cluster-name",
-                cluster_name.map(str::to_owned),
-                file_string("cluster", "name"),
-            ),
-            ("--name", options.name.clone(), file_string("node", "name")),
-            (
-                "--address",
-                options.address.map(|it| it.to_string()),
-                file_listen_address("peer").map(|it| it.ip().to_string()),
-            ),
-            (
-                "--witness",
-                // A flag has no value, so an empty string stands for "set".
-                options.witness.then(String::new),
-                file.is_witness().then(String::new),
-            ),
-            (
-                "--data-dir",
-                given_path(&options.data_dir),
-                file_string("postgres", "data_dir"),
-            ),
-            (
-                "--bin-dir",
-                given_path(&options.bin_dir),
-                file_string("postgres", "bin_dir"),
-            ),
-            (
-                "--state-dir",
-                given_path(&options.state_dir),
-                file_string("node", "state_dir"),
-            ),
-            (
-                "--port",
-                options.port.map(|it| it.to_string()),
-                file_port("postgres"),
-            ),
-            (
-                "--peer-port",
-                options.peer_port.map(|it| it.to_string()),
-                file_port("peer"),
-            ),
-            (
-                "--http-port",
-                options.http_port.map(|it| it.to_string()),
-                file_port("http"),
-            ),
-            (
-                "--initdb-option",
-                given_list(options.initdb_option.clone()),
-                file_postgres_list("initdb_options"),
-            ),
-        ];
-        let differing = comparisons
-            .iter()
-            .find(|(_, given, written)| given.is_some() && given != written);
-        match differing
-            .map(|(option, ..)| *option)
-            .or_else(|| file.differing_shared_option(options))
-        {
-            None => volumes::require_all(&file).map(|()| Some(file)),
-            Some(option) => Err(setup_error(
-                format!(
-                    "this node is already set up, and {option} differs from \"{}\"",
-                    path.display()
-                ),
-                "Edit that file and run \"sudo systemctl reload pgctl-agent\".",
-            )),
-        }
-    }
-
-    /// Returns an option whose value is missing from the file's repositories.
-    fn differing_shared_option(&self, options: &NodeOptions) -> Option<&'static str> {
-        let list = |key| self.get(key).and_then(Value::as_array).into_iter().flatten();
-        let has_location = |location: &String| {
-            let mut locations = list(repositories::KEY).filter_map(repositories::location_of);
-            locations.any(|it| it == location.trim_end_matches('/'))
-        };
-        let has_key_file = |path: &PathBuf| {
-            let mut files = list(repositories::KEY).filter_map(|entry| entry.get("key_file")?.as_str());
-            absolute(path).is_ok_and(|path| files.any(|it| path == Path::new(it)))
-        };
-        let checks = [
-            ("--repository", options.repository.iter().all(has_location)),
-            (
-                "--repository-key-file",
-                options.repository_key_file.iter().all(has_key_file),
-            ),
-        ];
-        // A witness has no repository.
-        let differing = checks
-            .into_iter()
-            .find(|(_, matches)| !matches && !self.is_witness());
-        differing.map(|(option, _)| option)
+        given_options::check(&file, options, cluster_name)?;
+        volumes::require_all(&file)?;
+        Ok(Some(file))
     }
 
     /// Fails if a network of `--allow` is neither in this file nor among the cluster's `entries`.
@@ -232,127 +119,7 @@ impl NodeFile {
         ip: IpAddr,
         cluster: Option<&Cluster>,
     ) -> Result<NodeFile, Failure> {
-        let listen_address = |port: Option<u16>, default_network| {
-            SocketAddr::new(ip, port.unwrap_or(default_network)).to_string()
-        };
-        let name = options.name.clone().unwrap_or_else(machine::name);
-        let state_dir = options.state_dir()?;
-        volumes::require(path, &state_dir)?;
-        // An `init` whose agent never started has left only its options. They must not apply to this node.
-        let count_entries = || {
-            let names = std::fs::read_dir(&state_dir)
-                .into_iter()
-                .flatten()
-                .flatten()
-                .map(|it| it.file_name());
-            names
-                .filter(|name| !options.replaced_state_files.iter().any(|it| name == it))
-                .count()
-        };
-        let initial = state_dir.join(InitialState::FILE);
-        let pending = limits::read(&initial).ok();
-        let pending = pending.and_then(|json| serde_json::from_slice::<InitialState>(&json).ok());
-        if options.replaced_state_files.is_empty()
-            && count_entries() == 1
-            && pending.is_some_and(|it| it.is_new)
-        {
-            std::fs::remove_file(&initial).ok();
-        }
-        if count_entries() > 0 {
-            let message = format!(
-                "state directory \"{}\" belongs to an earlier node",
-                state_dir.display()
-            );
-            return Err(setup_error(
-                message,
-                "Restore that node's node.toml, or move the directory away.",
-            ));
-        }
-        service::check_writable_by_service(options, &state_dir)?;
-        // `peer` is where the agents connect to each other, and `http` serves health checks and metrics.
-        let (peer, http) = (
-            listen_address(options.peer_port, defaults::PEER_PORT),
-            listen_address(options.http_port, defaults::HTTP_PORT),
-        );
-        // In `toml!`, the name on the right of each `=` is a Rust variable.
-        let (state, secret, own_name, own_peer) = (
-            path_string(&state_dir),
-            path_string(&secret_file(path)),
-            name.clone(),
-            peer.clone(),
-        );
-        let mut table = toml! {
-            [node]
-            name = name
-            state_dir = state
-            [cluster]
-            name = cluster_name
-            members = [{ name = own_name, peer = own_peer }]
-            [peer]
-            listen = peer
-            [http]
-            listen = http
-            [security]
-            secret_file = secret
-        };
-        // A data node also needs `[postgres]`, and `[archive]` if it has a repository.
-        if !options.witness {
-            let server = machine::server(options, cluster_name, cluster)?;
-            volumes::require(path, &server.data_dir)?;
-            let sockets = if nix::unistd::Uid::effective().is_root() {
-                "/run/postgresql"
-            } else {
-                "/tmp"
-            };
-            let sockets = server
-                .socket_dir
-                .as_deref()
-                .map_or(sockets.to_owned(), path_string);
-            // `adopted_port` is set if the data directory already holds a database, which the node adopts.
-            let port = options
-                .port
-                .or(server.adopted_port)
-                .unwrap_or(defaults::POSTGRES_PORT);
-            service::check_server(options, &server, port)?;
-            let wildcard_address = if ip.is_ipv4() { "0.0.0.0" } else { "[::]" };
-            let (listen, advertise) = (
-                format!("{wildcard_address}:{port}"),
-                SocketAddr::new(ip, port).to_string(),
-            );
-            let (data_dir, bin_dir, user) = (
-                path_string(&server.data_dir),
-                path_string(&server.bin_dir),
-                server.account.name,
-            );
-            let mut hba: Vec<String> = options.allow.iter().map(|network| hba_entry(network)).collect();
-            // Without `--allow`, a new server admits its own subnets. An adopted one gets no entry, because that would
-            // take precedence over its existing entries.
-            let default_network = if server.adopted_port.is_some() {
-                NO_NETWORK
-            } else {
-                OWN_SUBNETS
-            };
-            hba.extend(hba.is_empty().then(|| hba_entry(default_network)));
-            let (initdb, is_running) = (options.initdb_option.clone(), server.is_running);
-            table.extend(toml! {
-                [postgres]
-                data_dir = data_dir
-                bin_dir = bin_dir
-                os_user = user
-                listen = listen
-                advertise = advertise
-                socket_dir = sockets
-                hba = hba
-                initdb_options = initdb
-                adopt_running = is_running
-            });
-            // A joining node gets its repositories from the cluster.
-            if cluster.is_none() && options.repository.is_some() {
-                let mut entries = Vec::new();
-                repositories::apply_options(&mut entries, options)?;
-                table.extend(toml! { archive = { repositories = entries } });
-            }
-        }
+        let table = new_node::content(path, options, cluster_name, ip, cluster)?;
         Ok(NodeFile {
             path: path.to_owned(),
             document: table.into(),

@@ -216,7 +216,7 @@ async fn rebuild(format: Format, args: &InitArgs, location: &str) -> Result<(Nod
     }
     network::check_ports(&configuration.file, None).await?;
     planned.describe().iter().for_each(|line| eprintln!("{line}"));
-    let (tablespaces, _) = planned.check(&work_dir)?;
+    let tablespaces = planned.check(&work_dir)?;
     let archive = &source.opened.incarnation_key;
     let question = format!(
         "The new cluster takes over archive {archive}, without the commits after the target or the end of the archive. \
