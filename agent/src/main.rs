@@ -17,8 +17,6 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-const DEFAULT_CONFIG: &str = "/etc/pgctl/node.toml";
-
 /// Manage one node of a highly available PostgreSQL cluster
 #[derive(Parser)]
 #[command(
@@ -34,7 +32,7 @@ struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
     /// Node configuration file (TOML). The default file is optional if PGCTL_NODE__NAME is set
-    #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG)]
+    #[arg(long, value_name = "FILE", default_value = agent_config::defaults::CONFIG_FILE)]
     config: PathBuf,
     /// Supervise the agent, and stop PostgreSQL after a switchover on SIGTERM (the default for process 1)
     #[arg(long)]
@@ -72,9 +70,7 @@ fn main() -> ExitCode {
     proto::version::set_commit(option_env!("SOURCE_COMMIT"));
     let mut arguments = Arguments::parse();
     // A node can be configured through environment variables alone. `/dev/null` then serves as an empty file.
-    let default_file_is_missing =
-        arguments.config.as_os_str() == DEFAULT_CONFIG && !arguments.config.exists();
-    if default_file_is_missing && std::env::var_os("PGCTL_NODE__NAME").is_some() {
+    if agent_config::is_replaced_by_environment(&arguments.config) {
         arguments.config = "/dev/null".into();
     }
     if let Some(Command::Guard(arguments)) = &arguments.command {

@@ -8,10 +8,10 @@ use crate::configuration::conf_text::quote_setting;
 use crate::configuration::operator_files::{operator_files, write_operator_file};
 use crate::processes::proc_table::find_postmaster;
 use crate::{ConfigFiles, PgError, data_directory::durable_file};
+use pg_conf_files::{DEBIAN_CONFIG_DIR, find_external_file};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-const DEBIAN_CONFIG_DIR: &str = "/etc/postgresql";
 /// Parameters that refer to the old location, and are not imported.
 const LOCATION_PARAMETERS: [&str; 5] = [
     "data_directory",
@@ -144,19 +144,9 @@ pub(crate) fn portable_settings(main_conf: &Path) -> BTreeMap<String, String> {
 
 /// Finds the configuration under `dir` that refers to `data_dir`. Returns its path and settings.
 fn find_configuration(data_dir: &Path, dir: &Path) -> Option<(PathBuf, BTreeMap<String, String>)> {
-    let subdirs = |path: &Path| {
-        let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
-        entries.map(|entry| entry.path()).collect::<Vec<PathBuf>>()
-    };
-    let wanted = data_dir.canonicalize().ok()?;
-    let clusters = subdirs(dir).into_iter().flat_map(|version| subdirs(&version));
-    clusters
-        .map(|cluster| cluster.join("postgresql.conf"))
-        .find_map(|main_conf| {
-            let settings = settings_in(&main_conf);
-            let named = Path::new(settings.get("data_directory")?).canonicalize().ok()?;
-            (named == wanted).then_some((main_conf, settings))
-        })
+    let main_conf = find_external_file(data_dir, dir)?;
+    let settings = settings_in(&main_conf);
+    Some((main_conf, settings))
 }
 
 #[cfg(test)]

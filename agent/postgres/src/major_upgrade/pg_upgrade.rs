@@ -29,6 +29,9 @@ use pg_formats::lock_file::LOCK_FILE;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// The client encoding of programs that connect to each database by a name that they have queried. The name in a login
+/// is not converted, so the query must not convert it either.
+const NO_CONVERSION: &str = "SQL_ASCII";
 /// How long the processes of a failed `pg_upgrade` may take to exit once they are killed.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server that has shut down may take to exit.
@@ -359,6 +362,7 @@ impl PgUpgrade<'_> {
             .with_bin_dir(&successor.bin_dir)
             .arg(format!("--maintenance-db={}", server.conninfo("postgres")))
             .arg("--no-password")
+            .env("PGCLIENTENCODING", NO_CONVERSION.to_owned())
             .arg("--all")
             .arg("--analyze-in-stages");
         self.instance.programs().run(vacuumdb, |_| false).await.map(drop)
@@ -388,6 +392,7 @@ impl PgUpgrade<'_> {
         let mut program = Program::new("pg_upgrade")
             .with_bin_dir(&successor.bin_dir)
             .with_working_dir(new_dir)
+            .env("PGCLIENTENCODING", NO_CONVERSION.to_owned())
             .arg("--old-bindir")
             .arg(self.instance.binaries().dir())
             .arg("--new-bindir")

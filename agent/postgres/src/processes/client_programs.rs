@@ -53,6 +53,15 @@ pub struct Login<'a> {
     pub password: &'a str,
 }
 
+impl Login<'_> {
+    /// Overrides the `client_encoding` of the server's configuration.
+    #[must_use]
+    pub fn with_encoding(mut self, encoding: &str) -> Self {
+        self.conninfo = format!("{} client_encoding={encoding}", self.conninfo);
+        self
+    }
+}
+
 /// The client programs of one version, run as the server's OS user.
 #[derive(Clone, Copy)]
 pub struct ClientPrograms<'a> {

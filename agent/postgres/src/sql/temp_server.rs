@@ -89,9 +89,19 @@ impl TrialServer {
         Ok(())
     }
 
+    /// Returns the encoding of `database` on the real server. A script must have that encoding, whatever the server's
+    /// `client_encoding` is, because the name in its `\connect` reaches the server unconverted.
+    async fn real_encoding(&self, database: &str) -> Result<String, PgError> {
+        let (arguments, login) = (["-Atc", "SHOW server_encoding"], self.real.login(database));
+        let output = self.programs().run("psql", &arguments, login, b"").await?;
+        Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    }
+
     /// Runs the script that `program` prints for the real server.
     async fn load_output_of(&self, program: &'static str, arguments: &[&str]) -> Result<(), PgError> {
-        let [real, own] = [&self.real, &self.local].map(|server| server.login(DEFAULT_DATABASE));
+        let encoding = self.real_encoding(DEFAULT_DATABASE).await?;
+        let login = |server: &LocalServer| server.login(DEFAULT_DATABASE).with_encoding(&encoding);
+        let (real, own) = (login(&self.real), login(&self.local));
         let script = self.programs().run(program, arguments, real, b"").await?.stdout;
         Ok(self.programs().load_globals(own, &script).await?)
     }
@@ -100,9 +110,9 @@ impl TrialServer {
     pub async fn copy_database(&self, database: &str, options: &[&str]) -> Result<(), PgError> {
         let fixed = ["--schema-only", "--create", "--clean", "--if-exists"];
         let (programs, arguments) = (self.programs(), [&fixed, options].concat());
-        let dump = programs
-            .run("pg_dump", &arguments, self.real.login(database), b"")
-            .await?;
+        let encoding = self.real_encoding(database).await?;
+        let real = self.real.login(database).with_encoding(&encoding);
+        let dump = programs.run("pg_dump", &arguments, real, b"").await?;
         let other = if database == DEFAULT_DATABASE {
             TEMPLATE_DATABASE
         } else {
