@@ -18,6 +18,7 @@ mod inapplicable;
 mod keyboard;
 mod load_destination;
 mod local_node;
+mod member_fields;
 mod new_file;
 mod object_replacement;
 mod output;

@@ -1,6 +1,8 @@
 //! A timeout for waiting on the cluster. It is extended while a server stops, starts or replays WAL, because these take
 //! longer in a larger database.
 
+use crate::member_fields::MemberFields;
+use agent_core::view::MemberState;
 use proto::control::Member;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -48,12 +50,14 @@ impl RecoveryWait {
     /// Returns whether `member` is making progress, and records its replay position. Its `trouble` field is its current
     /// error, and `ailments` lists its health problems.
     fn is_recovering(&mut self, member: &Member) -> bool {
-        match member.state.as_str() {
+        match member.state() {
             // A server that is shutting down is also reported as starting.
-            "starting" | "busy" => member.trouble.is_empty() && member.ailments.is_empty(),
+            Some(MemberState::Starting | MemberState::Busy) => {
+                member.trouble.is_empty() && member.ailments.is_empty()
+            }
             // A new replay position counts as progress. The state `streaming` is excluded, because such a standby's
             // position advances indefinitely.
-            "running" => member
+            Some(MemberState::Running) => member
                 .replay_lsn
                 .clone()
                 .is_some_and(|lsn| self.positions.insert((member.id, lsn))),

@@ -1,7 +1,7 @@
 //! Extracts the parts of the replicated state that the archive needs.
 
 use crate::differences::Differences;
-use agent_core::cluster::{ClusterState, JobKind, KnownRepository};
+use agent_core::cluster::{ClusterState, EventKind, JobKind, JobOutcome, KnownRepository};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::timeline_mark::TimelineMarks;
 use pg_formats::{Lsn, SystemId, TimelineId};
@@ -92,12 +92,13 @@ impl ArchiveView {
                 .iter()
                 .rfind(|event| {
                     [
-                        "backup-complete",
-                        "data-differs",
-                        "drill-complete",
-                        "drill-failed",
+                        EventKind::JobEnded(JobKind::Backup, JobOutcome::Done),
+                        EventKind::DataDiffers,
+                        EventKind::JobEnded(JobKind::Drill, JobOutcome::Done),
+                        EventKind::JobEnded(JobKind::Drill, JobOutcome::Failed),
                     ]
-                    .contains(&event.kind.as_str())
+                    .into_iter()
+                    .any(|kind| event.is(kind))
                 })
                 .map_or(0, |event| event.number),
             last_maintenance: state

@@ -4,7 +4,7 @@ use super::checks::RequestContext;
 use super::prometheus::{MetricsPage, count, from_bool};
 use super::{Outcome, Verdict, assess};
 use crate::SlotStatus;
-use agent_core::cluster::Cause;
+use agent_core::cluster::{Cause, EventKind};
 use agent_core::readiness::CheckOutcome;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,7 +98,9 @@ pub(super) fn logical_slots(page: &mut MetricsPage, context: &RequestContext<'_>
         series(|slot| slot.is_exposed),
     );
     let mut events = state.events.iter();
-    if let Some(event) = events.rfind(|event| matches!(event.kind.as_str(), "slots-lost" | "slots-exposed")) {
+    if let Some(event) =
+        events.rfind(|event| event.is(EventKind::SlotsLost) || event.is(EventKind::SlotsExposed))
+    {
         page.gauge(
             "pgctl_slots_affected_timestamp_seconds",
             "Unix time at which a promotion last lost or exposed a slot.",

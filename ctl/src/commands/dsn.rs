@@ -6,7 +6,9 @@ mod explain;
 
 use super::CommandContext;
 use crate::failure::Failure;
+use crate::member_fields::MemberFields;
 use crate::output::{self, Format};
+use agent_core::cluster::MemberKind;
 use clap::{Subcommand, ValueEnum};
 use drivers::Driver;
 use proto::control::Cluster;
@@ -171,7 +173,7 @@ async fn servers(ctx: &CommandContext, options: &DsnOptions) -> Result<Vec<(Stri
     for member in cluster
         .members
         .iter()
-        .filter(|it| !options.is_primary() && it.kind == "data" && is_never_promoted(it))
+        .filter(|it| !options.is_primary() && it.kind() == Some(MemberKind::Data) && is_never_promoted(it))
     {
         eprintln!(
             "warning: the login rules of node \"{}\" are not compared with the primary's, because it is never promoted \
@@ -191,7 +193,7 @@ pub(super) fn hosts(cluster: &Cluster) -> Vec<(String, String)> {
     let mut members: Vec<_> = cluster
         .members
         .iter()
-        .filter(|member| member.kind == "data")
+        .filter(|member| member.kind() == Some(MemberKind::Data))
         .collect();
     // `holder` marks the lease holder, which is the primary.
     members.sort_by_key(|member| (!member.holder, is_never_promoted(member)));

@@ -8,9 +8,12 @@
 //! * A running node that does not confirm the change in time makes the outcome unknown (exit code 3).
 
 use crate::failure::Failure;
+use crate::member_fields::MemberFields;
 use crate::output::escape_control;
 use crate::session::{Client, Intent, Session};
 use crate::wall_time::format_duration;
+use agent_core::cluster::MemberKind;
+use agent_core::view::MemberState;
 use proto::control::{Cluster, GetClusterRequest, Member};
 use std::time::{Duration, Instant};
 
@@ -55,7 +58,7 @@ impl Evidence<'_> {
     pub(super) fn server(self) -> Effect {
         let member = self.member;
         let has_acted = member.effective_index.unwrap_or(member.applied_index) >= self.index;
-        if member.kind == "witness" {
+        if member.kind() == Some(MemberKind::Witness) {
             self.agent()
         } else if !is_running(member) {
             Effect::Deferred(format!(
@@ -90,7 +93,10 @@ pub(super) fn is_reporting(member: &Member) -> bool {
 
 /// Returns whether the member's server answers queries.
 pub(super) fn is_running(member: &Member) -> bool {
-    ["running", "streaming", "catching-up"].contains(&member.state.as_str())
+    matches!(
+        member.state(),
+        Some(MemberState::Running | MemberState::Streaming | MemberState::CatchingUp)
+    )
 }
 
 /// Waits until `judge` finds no node pending, warns about the deferred ones, and returns the cluster's status.

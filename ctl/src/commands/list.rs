@@ -7,10 +7,13 @@
 use super::site::describe_site;
 use super::{CommandContext, safety};
 use crate::failure::Failure;
+use crate::member_fields::MemberFields;
 use crate::output::{self, Format, bytes, or_dash, text_or_dash};
 use crate::quantity::quantity;
 use crate::screen::Screen;
 use crate::wall_time::{format_duration, utc};
+use agent_core::cluster::{MemberKind, SitePhase, SyncMode};
+use agent_core::view::{FenceLayerState, MemberRole, MemberState, WatchdogState};
 use proto::control::{Availability, Cluster, Member};
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -113,7 +116,11 @@ pub fn headline(cluster: &Cluster) -> String {
 pub(super) fn summary(cluster: &Cluster, reference: &str) -> String {
     let verdict = safety::verdict_note(cluster).map(|note| format!(", {note}{reference}"));
     let verdict = verdict.unwrap_or_default();
-    if let Some(site) = cluster.site.as_ref().filter(|site| site.phase != "stopping") {
+    if let Some(site) = cluster
+        .site
+        .as_ref()
+        .filter(|site| SitePhase::from_name(&site.phase) != Some(SitePhase::Stopping))
+    {
         return format!("{}: read-only, {}{verdict}", cluster.name, describe_site(site));
     }
     let holder = if cluster.holder.is_empty() {
@@ -129,7 +136,9 @@ pub(super) fn summary(cluster: &Cluster, reference: &str) -> String {
     };
     let sync = cluster.sync.clone().unwrap_or_default();
     let sync = match (sync.required, sync.members.is_empty()) {
-        _ if sync.mode == "async" => "asynchronous replication".to_owned(),
+        _ if SyncMode::from_name(&sync.mode) == Some(SyncMode::Async) => {
+            "asynchronous replication".to_owned()
+        }
         (0, _) => "NO SYNCHRONOUS STANDBY, no automatic failover".to_owned(),
         (required, _) => format!(
             "synchronous standbys: ANY {required} ({})",
@@ -149,7 +158,13 @@ pub(super) fn summary(cluster: &Cluster, reference: &str) -> String {
 pub(super) fn role(member: &Member) -> &str {
     match (member.role_label.as_str(), member.role.as_str()) {
         // Older agents send no label.
-        ("", "primary") if member.state == "silent" && !member.holder => "was primary",
+        ("", _)
+            if member.role() == Some(MemberRole::Primary)
+                && member.state() == Some(MemberState::Silent)
+                && !member.holder =>
+        {
+            "was primary"
+        }
         ("", role) | (role, _) => role,
     }
 }
@@ -168,7 +183,7 @@ pub(super) fn row(member: &Member) -> Vec<String> {
         } else {
             "-".to_owned()
         },
-        text_or_dash(if member.kind == "witness" {
+        text_or_dash(if member.kind() == Some(MemberKind::Witness) {
             ""
         } else {
             &member.postgres
@@ -180,7 +195,7 @@ pub(super) fn row(member: &Member) -> Vec<String> {
 /// Lists the unusual conditions of a member, for the NOTES column.
 pub fn notes(member: &Member) -> Vec<String> {
     let mut notes = Vec::new();
-    if member.state == "silent"
+    if member.state() == Some(MemberState::Silent)
         && let Some(age) = member.report_age_ms
     {
         notes.push(format!("last report {} ago", format_duration(age)));
@@ -195,14 +210,17 @@ pub fn notes(member: &Member) -> Vec<String> {
     // These two mechanisms stop a primary whose lease has expired: the guard is a process that kills the server, and
     // the kernel lease is a packet filter that blocks its traffic.
     for (name, layer) in [("guard", &member.guard), ("kernel lease", &member.kernel_lease)] {
-        if let Some(layer) = layer.as_ref().filter(|layer| layer.state == "missing") {
+        if let Some(layer) = layer
+            .as_ref()
+            .filter(|layer| FenceLayerState::from_name(&layer.state) == Some(FenceLayerState::Missing))
+        {
             notes.push(format!("no {name} ({})", layer.detail));
         }
     }
     if let Some(watchdog) = member
         .watchdog
         .as_ref()
-        .filter(|watchdog| watchdog.state == "absent")
+        .filter(|watchdog| WatchdogState::from_name(&watchdog.state) == Some(WatchdogState::Absent))
     {
         notes.push(format!("watchdog absent ({})", watchdog.detail));
     }

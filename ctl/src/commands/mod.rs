@@ -63,8 +63,10 @@ use crate::cli::{Cli, Command};
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::inapplicable::Inapplicable;
+use crate::member_fields::MemberFields;
 use crate::output::Format;
 use crate::session::Session;
+use agent_core::cluster::MemberKind;
 use clap::CommandFactory;
 use proto::control::{Cluster, Member};
 use std::process::ExitCode;
@@ -80,7 +82,7 @@ fn select_data_nodes<'a>(cluster: &'a Cluster, named: &[String]) -> Result<Vec<&
     let servers: Vec<&Member> = cluster
         .members
         .iter()
-        .filter(|member| member.kind != "witness")
+        .filter(|member| member.kind() != Some(MemberKind::Witness))
         .collect();
     if let Some(unknown) = named
         .iter()

@@ -11,7 +11,8 @@ use crate::failure::Failure;
 use crate::output::{self, Meter};
 use crate::preflight::{Consent, Preflight, Unattended};
 use crate::session::{Client, Intent, Session, is_unknown_method};
-use agent_core::cluster::PROCEDURE_LEVEL;
+use agent_core::cluster::{EventKind, PROCEDURE_LEVEL};
+use agent_core::view::MemberState;
 use proto::control::{CheckReinitRequest, CopyAnewRequest, Member, ReinitPlan};
 use proto::procedure::{GetRequest, State};
 use std::time::{Duration, Instant};
@@ -200,10 +201,11 @@ async fn follow_events(ctx: &CommandContext, name: &str, next_event: u64) -> Res
             // Events have no field for the node. Agents without procedure records put its name before the text.
             let prefix = format!("{name}: ");
             for event in events(ctx, next_event).await.unwrap_or_default() {
-                match (event.kind.as_str(), event.text.strip_prefix(&prefix)) {
-                    ("reinit-started", Some(_)) => started = true,
-                    ("data-set-aside", Some(_)) => set_aside = true,
-                    ("reinit-failed", Some(why)) => return Err(reinit_failed(name, why)),
+                let is = |kind: EventKind| event.kind == kind.name();
+                match event.text.strip_prefix(&prefix) {
+                    Some(_) if is(EventKind::ReinitStarted) => started = true,
+                    Some(_) if is(EventKind::DataSetAside) => set_aside = true,
+                    Some(why) if is(EventKind::ReinitFailed) => return Err(reinit_failed(name, why)),
                     _ => {}
                 }
             }
@@ -212,7 +214,7 @@ async fn follow_events(ctx: &CommandContext, name: &str, next_event: u64) -> Res
             if started
                 && state_of(ctx, name)
                     .await
-                    .is_some_and(|state| state != "streaming")
+                    .is_some_and(|state| MemberState::from_name(&state) != Some(MemberState::Streaming))
             {
                 last_active = Instant::now();
             }
@@ -231,7 +233,7 @@ async fn follow_events(ctx: &CommandContext, name: &str, next_event: u64) -> Res
         let Some(state) = state_of(ctx, name).await else {
             continue;
         };
-        if state == "streaming" {
+        if MemberState::from_name(&state) == Some(MemberState::Streaming) {
             return Ok(());
         }
         meter.update(state);

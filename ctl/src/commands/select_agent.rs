@@ -4,11 +4,13 @@ use super::effect;
 use super::wal::status::fetch_archive_status;
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::member_fields::MemberFields;
 use crate::request_error::RequestError;
 use crate::session::Session;
 use agent_core::backup_node::Candidate;
 use agent_core::cluster::parse_delay_ms;
 use agent_core::ids::NodeId;
+use agent_core::view::{MemberRole, MemberState};
 use proto::archive::archive_client::ArchiveClient;
 use proto::control::{Cluster, Member};
 use tonic::transport::Channel;
@@ -159,7 +161,11 @@ fn candidates(cluster: &Cluster) -> Vec<&Member> {
     let mut members: Vec<&Member> = cluster
         .members
         .iter()
-        .filter(|member| member.role == "standby" && member.state == "streaming" && !member.maintenance)
+        .filter(|member| {
+            member.role() == Some(MemberRole::Standby)
+                && member.state() == Some(MemberState::Streaming)
+                && !member.maintenance
+        })
         .filter(|member| !is_delayed(member))
         .collect();
     members.sort_by_key(|member| Candidate::new(NodeId(member.id), member.replay_lag_bytes).rank());
@@ -168,7 +174,7 @@ fn candidates(cluster: &Cluster) -> Vec<&Member> {
         cluster
             .members
             .iter()
-            .find(|member| member.holder && member.role == "primary"),
+            .find(|member| member.holder && member.role() == Some(MemberRole::Primary)),
     );
     members
 }

@@ -26,10 +26,12 @@ use crate::commands::safety;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::local_node::DEFAULT_CONFIG;
+use crate::member_fields::MemberFields;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
 use crate::session::Session;
 use agent_core::cluster::InitialState;
+use agent_core::view::MemberState;
 use node_file::{HBA, NodeFile};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -214,7 +216,8 @@ pub async fn init(globals: &Globals, mut args: InitArgs) -> Result<(), Failure> 
     if waits {
         let needs_standby = rebuilt.as_ref().is_some_and(|it| it.needs_standby);
         wait::until_ready(&session, &session, file.name()?, |cluster, member| {
-            safety::primary_is_open(cluster) || (needs_standby && member.holder && member.state == "running")
+            safety::primary_is_open(cluster)
+                || (needs_standby && member.holder && member.state() == Some(MemberState::Running))
         })
         .await?;
         if let Some(rebuilt) = &rebuilt {

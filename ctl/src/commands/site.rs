@@ -13,6 +13,7 @@ use crate::preflight::{Consent, Preflight, Unattended};
 use crate::recovery_wait::RecoveryWait;
 use crate::session::{Client, Intent, Session};
 use crate::wall_time::format_duration;
+use agent_core::cluster::SitePhase;
 use proto::control::{Cluster, DirectSiteRequest, Site};
 use proto::procedure::{Kind, State};
 use std::time::{Duration, Instant};
@@ -120,11 +121,11 @@ pub fn describe_site(site: &Site) -> String {
             age.unwrap_or_default()
         ),
     };
-    match site.phase.as_str() {
-        "stopping" => format!("is shutting down its primary to follow {}", site.follows),
-        "taking-over" => format!("is taking over from {}", site.follows),
-        // The remaining phase is "following".
-        _ => format!("follows {}: {lead}", site.follows),
+    match SitePhase::from_name(&site.phase) {
+        Some(SitePhase::Stopping) => format!("is shutting down its primary to follow {}", site.follows),
+        Some(SitePhase::TakingOver) => format!("is taking over from {}", site.follows),
+        Some(SitePhase::Following) => format!("follows {}: {lead}", site.follows),
+        None => format!("is in phase \"{}\" with {}: {lead}", site.phase, site.follows),
     }
 }
 
@@ -174,7 +175,7 @@ async fn follow(ctx: &CommandContext, args: &Follow) -> Result<(), Failure> {
     };
     let after = run_procedure(ctx, &request, Kind::SiteFollow, |cluster| {
         let site = cluster.site.as_ref();
-        site.is_some_and(|site| site.phase == "following")
+        site.is_some_and(|site| SitePhase::from_name(&site.phase) == Some(SitePhase::Following))
     })
     .await?;
     // Verify that the other cluster has every commit, unless this cluster never had a primary (`history` lists its

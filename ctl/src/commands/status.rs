@@ -3,9 +3,11 @@
 use super::restart::describe_restart;
 use super::{CommandContext, list, procedure, safety, topology};
 use crate::failure::Failure;
+use crate::member_fields::MemberFields;
 use crate::output::{self, Format, bytes, or_dash, text_or_dash};
 use crate::screen::Screen;
 use crate::wall_time::{format_duration, utc};
+use agent_core::view::MemberState;
 use proto::control::{Cluster, Disk, FeatureLevel, FenceLayer, Member, Verdict};
 
 /// A labeled line.
@@ -171,7 +173,7 @@ fn cluster_facts(cluster: &Cluster) -> Vec<Fact> {
 }
 
 fn has_recent_report(member: &Member) -> bool {
-    !matches!(member.state.as_str(), "silent" | "unknown")
+    !matches!(member.state(), Some(MemberState::Silent | MemberState::Unknown))
 }
 
 /// Marks a fact about a member that has stopped reporting.

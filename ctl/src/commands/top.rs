@@ -5,10 +5,12 @@ use super::restart::describe_restart;
 use super::status::Running;
 use super::{CommandContext, event_display, list, procedure, safety, topology};
 use crate::failure::Failure;
+use crate::member_fields::MemberFields;
 use crate::output::{self, Format, bytes};
 use crate::quantity::quantity;
 use crate::screen::Screen;
 use crate::wall_time::{format_duration, utc};
+use agent_core::view::MemberState;
 use proto::control::{Cluster, Event, Member};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::IsTerminal;
@@ -54,7 +56,11 @@ impl Samples {
         const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
         let lags = self.lags.entry(member.name.clone()).or_default();
         // A "silent" member has stopped reporting, so its last lag is outdated and counts as unknown.
-        lags.push_back(member.replay_lag_bytes.filter(|_| member.state != "silent"));
+        lags.push_back(
+            member
+                .replay_lag_bytes
+                .filter(|_| member.state() != Some(MemberState::Silent)),
+        );
         lags.drain(..lags.len().saturating_sub(LAG_SAMPLES));
         let peak = lags.iter().flatten().max().copied()?;
         // Scale the lag to the eight bars, so that the peak gets the highest.
@@ -247,7 +253,10 @@ fn activity_lines(cluster: &Cluster) -> Vec<String> {
         lines.push(format!("restore of the cluster: {}", cluster.restore));
     }
     // A member is "busy" while its agent runs a job such as `initdb`. `trouble` is its last error, if any.
-    let busy_members = cluster.members.iter().filter(|member| member.state == "busy");
+    let busy_members = cluster
+        .members
+        .iter()
+        .filter(|member| member.state() == Some(MemberState::Busy));
     lines.extend(busy_members.map(|member| format!("{} is busy: {}", member.name, member.trouble)));
     lines
 }

@@ -3,7 +3,9 @@
 use super::list::{headline, notes, role};
 use super::{CommandContext, safety};
 use crate::failure::Failure;
+use crate::member_fields::MemberFields;
 use crate::output::{self, Format, bytes};
+use agent_core::view::MemberState;
 use proto::control::{Cluster, Member};
 
 /// Show the replication topology as a tree
@@ -51,7 +53,9 @@ pub(super) fn tree(cluster: &Cluster) -> Vec<String> {
 /// Returns the member from which `member` replicates, if that is not the primary.
 pub(super) fn cascades_from<'a>(cluster: &'a Cluster, member: &Member) -> Option<&'a Member> {
     let mut others = cluster.members.iter().filter(|it| it.name != member.name);
-    others.find(|other| !other.holder && member.state == "streaming" && streams_from(member, other))
+    others.find(|other| {
+        !other.holder && member.state() == Some(MemberState::Streaming) && streams_from(member, other)
+    })
 }
 
 fn streams_from(member: &Member, upstream: &Member) -> bool {

@@ -4,7 +4,9 @@ use super::CommandContext;
 use super::effect::{self, Effect, Evidence};
 use super::pause::report;
 use crate::failure::Failure;
+use crate::member_fields::MemberFields;
 use crate::session::{Client, Intent, Session};
+use agent_core::view::MemberState;
 use proto::control::UnfenceNodeRequest;
 
 /// Return a manually fenced node to service
@@ -37,17 +39,17 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
 /// Judges whether the agent has put the unfenced node's server back to work.
 fn server_started(node: Evidence<'_>) -> Effect {
     let state = node.member.state.as_str();
-    match (node.agent(), state) {
-        (Effect::Observed, "down" | "no-data") if node.cluster.pause.is_some() => {
+    match (node.agent(), node.member.state()) {
+        (Effect::Observed, Some(MemberState::Down | MemberState::NoData)) if node.cluster.pause.is_some() => {
             Effect::Deferred("starts PostgreSQL after \"pgctl resume\"".to_owned())
         }
-        (Effect::Observed, "down" | "no-data") if !node.cluster.writable => {
+        (Effect::Observed, Some(MemberState::Down | MemberState::NoData)) if !node.cluster.writable => {
             Effect::Deferred("has not started PostgreSQL, and may need a primary first".to_owned())
         }
-        (Effect::Observed, "busy") => {
+        (Effect::Observed, Some(MemberState::Busy)) => {
             Effect::InProgress("starts PostgreSQL after its rewind or copy; see \"pgctl list\"".to_owned())
         }
-        (Effect::Observed, "starting") if node.member.trouble.is_empty() => {
+        (Effect::Observed, Some(MemberState::Starting)) if node.member.trouble.is_empty() => {
             Effect::InProgress("is still starting PostgreSQL; see \"pgctl list\"".to_owned())
         }
         (Effect::Observed, _) if !effect::is_running(node.member) => {

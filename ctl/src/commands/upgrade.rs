@@ -26,6 +26,7 @@ use crate::inapplicable::Inapplicable;
 use crate::output::{self, Format, confirm};
 use crate::preflight::{Consent, Unattended};
 use crate::session::{Intent, Session};
+use agent_core::cluster::UpgradePhase;
 use execution::Goal;
 use preflight::Step;
 use proto::upgrade::upgrade_client::UpgradeClient;
@@ -228,8 +229,8 @@ async fn cut_over(globals: &Globals, session: &Session, args: &AcceptArgs) -> Re
     let question = "Switch all clients to the new cluster?";
     approve(globals, session, Step::Cutover, args.consent, question).await?;
     let goal = Goal::Phase {
-        reached: "switched",
-        reverted: &["following"],
+        reached: UpgradePhase::Switched,
+        reverted: &[UpgradePhase::Following],
     };
     let state = execution::execute(session, args.request("cutover"), goal).await?;
     let state = wait_for_downtime(session, state, DOWNTIME_POLLS).await;
@@ -246,8 +247,8 @@ async fn cut_over_in_place(globals: &Globals, session: &Session, args: &AcceptAr
     let question = "Switch to the new version? The database is unavailable until pg_upgrade completes.";
     approve(globals, session, Step::Cutover, args.consent, question).await?;
     let goal = Goal::Phase {
-        reached: "switched",
-        reverted: &["ready", "building"],
+        reached: UpgradePhase::Switched,
+        reverted: &[UpgradePhase::Ready, UpgradePhase::Building],
     };
     let state = execution::execute(session, args.request("cutover"), goal).await?;
     let state = wait_for_downtime(session, state, IN_PLACE_DOWNTIME_POLLS).await;
@@ -260,8 +261,8 @@ async fn roll_back(globals: &Globals, session: &Session, args: &RollbackArgs) ->
     let question = "Switch all clients back to the old cluster?";
     approve(globals, session, Step::Rollback, args.answer.consent, question).await?;
     let goal = Goal::Phase {
-        reached: "following",
-        reverted: &["switched"],
+        reached: UpgradePhase::Following,
+        reverted: &[UpgradePhase::Switched],
     };
     let state = execution::execute(session, args.answer.request("rollback"), goal).await?;
     let state = wait_for_downtime(session, state, DOWNTIME_POLLS).await;
@@ -305,8 +306,8 @@ async fn finish(globals: &Globals, session: &Session, args: &AcceptArgs) -> Resu
     approve(globals, session, Step::Finish, args.consent, question).await?;
     let old = session.cluster().await?;
     let goal = Goal::Phase {
-        reached: "finished",
-        reverted: &["switched"],
+        reached: UpgradePhase::Finished,
+        reverted: &[UpgradePhase::Switched],
     };
     let state = execution::execute(session, args.request("finish"), goal).await?;
     if state.replace {

@@ -52,3 +52,4 @@ pub mod timing;
 pub mod upgrade_replacement;
 pub mod view;
 pub mod watchdog;
+mod wire_names;

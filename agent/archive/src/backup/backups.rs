@@ -12,7 +12,7 @@ use crate::backup::archiving::{self, StallTimer};
 use crate::backup::backup_wal_wait::{self, BackupWalStatus};
 use crate::backup::error::{BackupError, Busy, SwitchWalError};
 use crate::backup::incremental::{self, BackupScope};
-use agent_core::cluster::Rejected;
+use agent_core::cluster::{EventKind, JobKind, JobOutcome, Rejected};
 use agent_ports::PortError;
 use agent_ports::wall_time::stamp;
 use futures::future::BoxFuture;
@@ -176,7 +176,9 @@ pub(crate) fn begin(
         let outcome = job.run(max_rate_kb).await;
         if let Ok(entry) = &outcome {
             let text = format!("{}: manual backup {} is complete", entry.node, entry.id);
-            job.archive.pusher.record("backup-complete", text);
+            job.archive
+                .pusher
+                .record(EventKind::JobEnded(JobKind::Backup, JobOutcome::Done), text);
         }
         job.report_outcome(outcome.as_ref());
     });

@@ -6,7 +6,7 @@ use crate::backup::backups::BackupJob;
 use crate::backup::error::BackupError;
 use crate::backup::moved_databases::DatabaseLocations;
 use crate::backup::source_damage;
-use agent_core::cluster::{JobKind, ProcedureKind, WorkUnit};
+use agent_core::cluster::{EventKind, JobKind, ProcedureKind, WorkUnit};
 use agent_ports::SourceFacts;
 use agent_ports::wall_time::now_ms;
 use repository::{
@@ -133,7 +133,7 @@ impl BackupJob {
                 "{}: backup \"{}\" contains damaged data: {first}",
                 config.node, entry.id
             );
-            self.archive.pusher.report_damage("data-damaged", text);
+            self.archive.pusher.report_damage(EventKind::DataDamaged, text);
         }
         let differences = (self.archive.view)().differences;
         if differences.nodes.contains(&config.node) {

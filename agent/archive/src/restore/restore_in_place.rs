@@ -9,7 +9,8 @@
 use crate::Archive;
 use crate::restore::in_place_plan::{InPlacePlan, Requested, Stage, describe_target};
 use agent_core::cluster::{
-    ClusterState, Command, ProcedureKey, ProcedureKind, RestoreCommand, RestorePoint, RestoreTarget,
+    ClusterState, Command, ProcedureKey, ProcedureKind, RestoreCommand, RestorePhase, RestorePoint,
+    RestoreTarget,
 };
 use agent_core::ids::RequestId;
 use agent_ports::grpc_error::refuse;
@@ -112,8 +113,8 @@ fn status(consensus: &dyn Consensus) -> RestoreClusterReply {
         reply.last_commit_unix_ms = reached.last_commit().map(|at| at.0);
     }
     // Choose the hint for the operator from the phase, and from whether the last error (`trouble`) is empty.
-    reply.next = match (reply.phase.as_str(), reply.trouble.is_empty()) {
-        ("inspecting", _) => {
+    reply.next = match (running.phase, reply.trouble.is_empty()) {
+        (RestorePhase::Inspecting, _) => {
             "Inspect the restored data on that node. Then run \"pgctl restore --commit\", \"pgctl restore \
              --step\" with another target, or \"pgctl restore --abort\"."
         }

@@ -3,7 +3,7 @@
 
 use crate::Archive;
 use crate::wal::discarded_wal::propose;
-use agent_core::cluster::Command;
+use agent_core::cluster::{Command, EventKind};
 use agent_ports::Consensus;
 use repository::{Error, PutOutcome, WalName};
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ pub(crate) struct ArchiveCounters {
     /// Segments that were dropped unarchived because `wal_queue_max_bytes` was exceeded.
     pub discarded: u64,
     /// The kinds and texts of events that are not yet recorded in the cluster state.
-    pub events: Vec<(&'static str, String)>,
+    pub events: Vec<(EventKind, String)>,
     /// The file name, and the Unix time in milliseconds.
     pub last_archived: Option<(String, u64)>,
     /// The error message, and the Unix time in milliseconds.
@@ -75,20 +75,17 @@ impl ArchiveCounters {
 pub(crate) async fn publish_events(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
     loop {
         let Some(archive) = archive.upgrade() else { return };
-        let mut by_kind: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        let mut by_kind: BTreeMap<_, (EventKind, Vec<String>)> = BTreeMap::new();
         for (kind, text) in archive.pusher.take_events() {
-            by_kind.entry(kind).or_default().push(text);
+            let (_, texts) = by_kind.entry(kind.name()).or_insert((kind, Vec::new()));
+            texts.push(text);
         }
-        for (kind, texts) in by_kind {
+        for (kind, texts) in by_kind.into_values() {
             let text = match texts.as_slice() {
                 [first, more @ ..] if !more.is_empty() => format!("{first} (and {} more)", more.len()),
                 single => single.concat(),
             };
-            let note = |at| Command::Note {
-                kind: kind.to_owned(),
-                text: text.clone(),
-                at,
-            };
+            let note = |at| Command::note(kind, text.clone(), at);
             // If the event was not committed, queue it again for the next round.
             if !propose(&consensus, note).await {
                 archive.pusher.record(kind, text);

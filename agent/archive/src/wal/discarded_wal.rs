@@ -7,7 +7,7 @@
 
 use crate::Archive;
 use crate::error::{FileError, OpenError};
-use agent_core::cluster::{Command, JobCommand, JobKind};
+use agent_core::cluster::{Command, EventKind, JobCommand, JobKind};
 use agent_core::time::WallTime;
 use agent_ports::Consensus;
 use agent_ports::checksummed::{self, Checksummed};
@@ -191,12 +191,7 @@ async fn report_discards(
         archive.config.node,
         names.last().map_or("", String::as_str)
     );
-    propose(consensus, |at| Command::Note {
-        kind: "wal-given-up".to_owned(),
-        text,
-        at,
-    })
-    .await
+    propose(consensus, |at| Command::note(EventKind::WalDiscarded, text, at)).await
 }
 
 /// Reports that the list of discarded segments is lost, and requests a full backup that covers any gap. Gaps are still
@@ -215,11 +210,7 @@ async fn report_damaged_list(
     if !request_full_backup(consensus, why.clone()).await {
         return Err(ReportError::BackupNotRequested);
     }
-    let recorded = propose(consensus, |at| Command::Note {
-        kind: "wal-given-up".to_owned(),
-        text: why,
-        at,
-    });
+    let recorded = propose(consensus, |at| Command::note(EventKind::WalDiscarded, why, at));
     if !recorded.await {
         return Err(ReportError::EventNotRecorded);
     }

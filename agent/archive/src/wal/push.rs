@@ -18,6 +18,7 @@ use crate::wal::discarded_wal::DiscardList;
 use crate::wal::ready_queue::Backlog;
 use crate::wal::stalls::RunningUploads;
 use crate::wal::timeline_check::{Origin, TimelineStatus, classify_segment, origin};
+use agent_core::cluster::EventKind;
 use agent_ports::BackupSource;
 use agent_ports::wall_time::{now, stamp};
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
@@ -115,17 +116,17 @@ impl Pusher {
     }
 
     /// Removes and returns the queued cluster events, each as its kind and its text.
-    pub(crate) fn take_events(&self) -> Vec<(&'static str, String)> {
+    pub(crate) fn take_events(&self) -> Vec<(EventKind, String)> {
         std::mem::take(&mut self.counters.lock().events)
     }
 
     /// Queues a cluster event.
-    pub(crate) fn record(&self, kind: &'static str, text: String) {
+    pub(crate) fn record(&self, kind: EventKind, text: String) {
         self.counters.lock().events.push((kind, text));
     }
 
     /// Logs damage, records it as an event, and counts it for the alert.
-    pub(crate) fn report_damage(&self, kind: &'static str, text: String) {
+    pub(crate) fn report_damage(&self, kind: EventKind, text: String) {
         tracing::error!("{text}");
         self.counters.lock().damaged += 1;
         self.record(kind, text);
@@ -234,7 +235,7 @@ impl Pusher {
         if is_newly_blocked {
             let node = &self.config.node;
             self.report_damage(
-                "wal-rejected",
+                EventKind::WalRejected,
                 format!("{node}: WAL archiving is blocked: {error}"),
             );
         }
@@ -400,7 +401,7 @@ impl Pusher {
                         "{node}: repaired damaged WAL file \"{name}\" in repository \"{repository}\"; the \
                          damaged copy is in quarantine/{node}"
                     );
-                    self.report_damage("wal-mended", text);
+                    self.report_damage(EventKind::WalRepaired, text);
                 }
                 // The local file is damaged, and the repository keeps its intact copy.
                 Ok(PutOutcome::Superseded(damage)) => {
@@ -408,7 +409,7 @@ impl Pusher {
                     let text = format!(
                         "{node}: {damage}; repository \"{repository}\" has an intact copy of \"{name}\""
                     );
-                    self.report_damage("wal-damaged", text);
+                    self.report_damage(EventKind::WalDamaged, text);
                 }
                 Err(error @ Error::Conflict { .. }) => {
                     tracing::error!(%error, "WAL file differs from the archived copy");
@@ -427,7 +428,7 @@ impl Pusher {
                 "{node}: {damage}; archived \"{name}\" anyway, and a node with an intact copy will replace it. \
                  Check this node's disk, and take a new backup."
             );
-            self.report_damage("wal-damaged", text);
+            self.report_damage(EventKind::WalDamaged, text);
         }
         match last_error {
             Some(error) => Err(error.into()),

@@ -5,6 +5,7 @@
 
 use crate::wal::counters::PushError;
 use crate::wal::push::{Pusher, wall_clock};
+use agent_core::cluster::EventKind;
 use pg_formats::{Lsn, SystemId, TimelineHistory};
 use repository::{
     Error, IncarnationKey, PutOutcome, Repository, WalFileContent, WalName, WalSource, has_pages_of,
@@ -103,7 +104,7 @@ impl Pusher {
             "{node}: {rejection}; archiving continues because {why}. This node's file is saved as \"{key}\". \
              Check this node's disk."
         );
-        self.report_damage("wal-damaged", text);
+        self.report_damage(EventKind::WalDamaged, text);
         Ok(PutOutcome::AlreadyStored)
     }
 }

@@ -32,7 +32,7 @@ use super::new_cluster::forwarding::route_subscriptions;
 use super::primary::{connect, fetch_new_cluster};
 use super::replication::continuity::lost_commits_since;
 use super::service::set_new_cluster_admission;
-use agent_core::cluster::{Upgrade, UpgradePhase};
+use agent_core::cluster::{MemberKind, Upgrade, UpgradePhase};
 use agent_ports::trace::Traced;
 use cutover_database::PreparedCutover;
 use reconcile::{Direction, GateSnapshot, UpgradeGate};
@@ -293,7 +293,10 @@ impl UpgradeExecutor<'_> {
     async fn check_ready_to_serve(&self) -> Result<(), UpgradeError> {
         let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
         // A single-server cluster is always degraded, as the old one was.
-        let data_nodes = cluster.members.iter().filter(|member| member.kind == "data");
+        let data_nodes = cluster
+            .members
+            .iter()
+            .filter(|member| MemberKind::from_name(&member.kind) == Some(MemberKind::Data));
         let has_standbys = data_nodes.count() > 1;
         match cluster.sync {
             Some(sync) if sync.changing || (sync.degraded && has_standbys) => {

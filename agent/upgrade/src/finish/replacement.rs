@@ -10,8 +10,9 @@ use crate::primary::fetch_new_cluster;
 use crate::{Upgrades, find_bin_dir};
 use agent_config::Loaded;
 use agent_config::successor::Successor;
-use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
+use agent_core::cluster::{ClusterState, MemberKind, Upgrade, UpgradePhase};
 use agent_core::upgrade_replacement::{Candidate, waits_for};
+use agent_core::view::{MemberRole, MemberState};
 use agent_fencing::kernel_lease::{PacketFilter, TableId};
 use agent_ports::durable;
 use agent_postgres::TreeKiller;
@@ -38,14 +39,15 @@ pub struct Replaced;
 fn candidate(state: &ClusterState, member: &Member) -> Candidate {
     let old = state.member_named(&member.name);
     let is_reporting = member.report_age_ms.is_some_and(|age| age < 2_000);
-    let is_working = match member.kind.as_str() {
-        "witness" => true,
+    let is_working = match MemberKind::from_name(&member.kind) {
+        Some(MemberKind::Witness) => true,
         _ if member.holder => member.gate_open == Some(true),
         // A delayed standby does not stream until its replay has caught up, and a fenced node runs no server.
         _ => {
-            member.state == "streaming"
+            MemberState::from_name(&member.state) == Some(MemberState::Streaming)
                 || member.fenced.is_some()
-                || (member.role == "standby" && member.tags.contains_key("delay"))
+                || (MemberRole::from_name(&member.role) == Some(MemberRole::Standby)
+                    && member.tags.contains_key("delay"))
         }
     };
     Candidate {

@@ -5,11 +5,13 @@ use super::schedule;
 use crate::commands::wal::status::fetch_archive_status;
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::member_fields::MemberFields;
 use crate::output::{self, Format, bytes};
 use crate::preflight::{Consent, Preflight, Unattended};
 use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
 use crate::request_error::RequestError;
 use crate::wall_time::now_ms;
+use agent_core::cluster::{JobKind, MemberKind};
 use repository::{DeletionPlan, Obstacle, RunningWork, delete_backup, foreign_owner, plan_deletion};
 use serde::Serialize;
 
@@ -218,14 +220,18 @@ async fn running_work(globals: &Globals, repositories: &[OpenedRepository]) -> R
         is_complete: schedule.is_ok(),
     };
     for work in schedule.into_iter().flat_map(|reply| reply.work) {
-        match (work.kind.as_str(), work.running) {
-            ("backup", Some(job)) => running.backups.push(job.id),
-            ("drill", Some(job)) => return Err(drill(&job.node)),
+        match (JobKind::from_name(&work.kind), work.running) {
+            (Some(JobKind::Backup), Some(job)) => running.backups.push(job.id),
+            (Some(JobKind::Drill), Some(job)) => return Err(drill(&job.node)),
             _ => {}
         }
     }
     // Only its own agent knows of a manual backup or drill.
-    for member in cluster.members.iter().filter(|member| member.kind != "witness") {
+    for member in cluster
+        .members
+        .iter()
+        .filter(|member| member.kind() != Some(MemberKind::Witness))
+    {
         match fetch_archive_status(&session, &member.peer).await {
             Ok(status) if status.running_drill == Some(true) => return Err(drill(&member.name)),
             Ok(status) if status.running_backup.is_empty() => {}

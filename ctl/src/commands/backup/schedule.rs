@@ -7,6 +7,7 @@ use crate::output::{self, Format, or_dash, text_or_dash};
 use crate::request_error::RequestError;
 use crate::session::Session;
 use crate::wall_time::{format_duration, utc};
+use agent_core::cluster::JobKind;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{ScheduleReply, ScheduleRequest, ScheduledWork, WorkRecord};
 use std::time::Duration;
@@ -28,14 +29,17 @@ pub async fn running_job_ids(globals: &Globals) -> Result<Vec<String>, Failure> 
 /// Returns whether a backup is queued or running, or has succeeded since `since_unix_ms`.
 pub async fn has_backup_since(globals: &Globals, since_unix_ms: u64) -> Result<bool, Failure> {
     let work = fetch_schedule(globals).await?.work;
-    Ok(work.iter().filter(|work| work.kind == "backup").any(|work| {
-        work.requested_unix_ms.is_some()
-            || work.running.is_some()
-            || work
-                .last_done
-                .as_ref()
-                .is_some_and(|done| done.began_unix_ms >= since_unix_ms)
-    }))
+    Ok(work
+        .iter()
+        .filter(|work| JobKind::from_name(&work.kind) == Some(JobKind::Backup))
+        .any(|work| {
+            work.requested_unix_ms.is_some()
+                || work.running.is_some()
+                || work
+                    .last_done
+                    .as_ref()
+                    .is_some_and(|done| done.began_unix_ms >= since_unix_ms)
+        }))
 }
 
 pub(super) async fn fetch_schedule(globals: &Globals) -> Result<ScheduleReply, Failure> {

@@ -3,8 +3,10 @@
 use super::{read, short_key};
 use crate::commands::{CommandContext, effect};
 use crate::failure::Failure;
+use crate::member_fields::MemberFields;
 use crate::output::{self, Format};
 use crate::session::{Client, Intent};
+use agent_core::cluster::MemberKind;
 use proto::control::{EffectiveSetting, GetEffectiveSettingRequest, Member};
 use std::time::Duration;
 
@@ -49,7 +51,7 @@ pub(super) async fn run(ctx: &CommandContext, key: &str) -> Result<(), Failure> 
             .await?
             .members
             .iter()
-            .filter(|it| it.kind == "data")
+            .filter(|it| it.kind() == Some(MemberKind::Data))
         {
             let found = effective(ctx, member, name).await;
             let text = found

@@ -5,7 +5,9 @@ use crate::commands::effect::{self, Effect, Evidence};
 use crate::commands::reload;
 use crate::commands::select_agent::{Unsuitable, check_archiving};
 use crate::failure::Failure;
+use crate::member_fields::MemberFields;
 use crate::output;
+use agent_core::cluster::MemberKind;
 use proto::control::{Assignment, Cluster, Member, Settings};
 
 /// The schedules of the jobs that need a repository.
@@ -56,7 +58,9 @@ pub(super) async fn confirm(ctx: &CommandContext, assignments: &[Assignment]) ->
     let servers: Vec<&Member> = cluster
         .members
         .iter()
-        .filter(|it| it.kind == "data" && effect::is_reporting(it) && effect::is_running(it))
+        .filter(|it| {
+            it.kind() == Some(MemberKind::Data) && effect::is_reporting(it) && effect::is_running(it)
+        })
         .collect();
     print_pending_restarts(ctx, &servers)?;
     let results: Vec<_> = assigned
@@ -248,7 +252,7 @@ async fn warn_about_archiving(ctx: &CommandContext, cluster: &Cluster, key: &str
     for member in cluster
         .members
         .iter()
-        .filter(|it| it.kind == "data" && effect::is_reporting(it))
+        .filter(|it| it.kind() == Some(MemberKind::Data) && effect::is_reporting(it))
     {
         match check_archiving(&ctx.session, member).await {
             Ok(()) | Err(Unsuitable::Unreachable) => {}

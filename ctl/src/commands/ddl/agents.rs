@@ -3,6 +3,7 @@
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::session::{Intent, NO_TIMEOUT, Session};
+use agent_core::cluster::RolloutPhase;
 use proto::rollout::rollout_client::RolloutClient;
 use proto::rollout::{Status, StatusRequest};
 use std::time::Duration;
@@ -40,10 +41,12 @@ pub async fn status(session: &Session) -> Result<Status, Failure> {
         client.get_status(StatusRequest {}).await
     })
     .await?;
-    let in_progress = status
-        .rollout
-        .as_ref()
-        .is_some_and(|rollout| matches!(rollout.phase.as_str(), "running" | "aborting"));
+    let in_progress = status.rollout.as_ref().is_some_and(|rollout| {
+        matches!(
+            RolloutPhase::from_name(&rollout.phase),
+            Some(RolloutPhase::Running | RolloutPhase::Aborting { .. })
+        )
+    });
     if status.live.is_none() && in_progress && !status.executor.is_empty() {
         let executor = session.for_endpoint(status.executor.clone(), Duration::from_secs(1));
         let from_executor = call_rollout(&executor, Intent::Read, async |mut client| {

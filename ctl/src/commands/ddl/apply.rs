@@ -12,6 +12,7 @@ use crate::output::{self, Format, escape_control};
 use crate::preflight::{Consent, Preflight, Unattended};
 use crate::quantity::quantity;
 use crate::session::{Intent, Session};
+use agent_core::cluster::RolloutPhase;
 use ddl::plan::Step;
 use proto::rollout::{Limits, Plan, StartRequest, Status};
 use std::time::{Duration, Instant};
@@ -244,8 +245,14 @@ pub async fn follow(session: &Session, id: &str) -> Result<Status, Failure> {
                     eprintln!("{}", escape_control(&line));
                     last_line = line;
                 }
-                let phase = status.rollout.as_ref().map(|rollout| rollout.phase.as_str());
-                if matches!(phase, Some("done" | "failed" | "aborted")) {
+                let phase = status
+                    .rollout
+                    .as_ref()
+                    .and_then(|rollout| RolloutPhase::from_name(&rollout.phase));
+                if matches!(
+                    phase,
+                    Some(RolloutPhase::Done | RolloutPhase::Failed | RolloutPhase::Aborted)
+                ) {
                     return Ok(status);
                 }
                 String::new()
@@ -278,9 +285,9 @@ fn finish(format: Format, status: &Status) -> Result<(), Failure> {
     if format == Format::Json {
         output::json(status)?;
     }
-    match rollout.phase.as_str() {
-        "done" if format == Format::Json => Ok(()),
-        "done" => output::line(format!(
+    match RolloutPhase::from_name(&rollout.phase) {
+        Some(RolloutPhase::Done) if format == Format::Json => Ok(()),
+        Some(RolloutPhase::Done) => output::line(format!(
             "{}: {} done; other sessions waited at most {} ms; schema {}",
             limits::one_line(&rollout.name),
             units::counted(rollout.steps.len(), "step"),
@@ -288,10 +295,13 @@ fn finish(format: Format, status: &Status) -> Result<(), Failure> {
             rollout.fingerprint
         )),
         phase => Err(Failure::Refused {
-            id: format!("rollout-{phase}"),
-            message: format!("rollout {:?} {phase}: {}", rollout.name, rollout.message),
+            id: format!("rollout-{}", rollout.phase),
+            message: format!(
+                "rollout {:?} {}: {}",
+                rollout.name, rollout.phase, rollout.message
+            ),
             hint: match phase {
-                "failed" => {
+                Some(RolloutPhase::Failed) => {
                     "Fix the cause and run `pgctl ddl resume`. To change the file instead, first run \
                              `pgctl ddl abort`, with --undo to revert the completed steps."
                         .to_owned()

@@ -6,6 +6,7 @@ use super::apply::NO_RESPONSE_TIMEOUT;
 use super::search_path::SearchPath;
 use crate::failure::Failure;
 use crate::session::{Intent, NO_TIMEOUT, Session};
+use agent_core::cluster::RolloutPhase;
 use ddl::migrate::layout::{Directory, Objection};
 use ddl::migrate::{Error, History, KNOWN_TABLES, Tool, VersionTable};
 use ddl::plan::Step;
@@ -94,7 +95,12 @@ impl Records {
     /// Returns the rollout that keeps another from starting.
     pub fn unfinished_rollout(&self) -> Option<&RolloutState> {
         let rollout = self.reply.status.as_ref()?.rollout.as_ref();
-        rollout.filter(|rollout| !matches!(rollout.phase.as_str(), "done" | "aborted"))
+        rollout.filter(|rollout| {
+            !matches!(
+                RolloutPhase::from_name(&rollout.phase),
+                Some(RolloutPhase::Done | RolloutPhase::Aborted)
+            )
+        })
     }
 }
 

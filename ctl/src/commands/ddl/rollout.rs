@@ -11,6 +11,7 @@ use crate::output::{self, Format};
 use crate::preflight::{Consent, Preflight, Unattended};
 use crate::session::{Intent, Session};
 use crate::wall_time::{format_duration, utc};
+use agent_core::cluster::RolloutPhase;
 use proto::rollout::{DirectRequest, HistoryRequest, Limits, RolloutState, Status, StepState};
 use std::time::{Duration, Instant};
 
@@ -75,11 +76,12 @@ pub async fn send_command(globals: &Globals, command: &str, undo: bool) -> Resul
     let mut status = call_rollout(&session, Intent::Write, command).await?;
     // Wait for an abort to finish, because a new rollout is rejected until then.
     let began = Instant::now();
-    while status
-        .rollout
-        .as_ref()
-        .is_some_and(|rollout| rollout.phase == "aborting")
-        && began.elapsed() < ABORT_TIMEOUT
+    while status.rollout.as_ref().is_some_and(|rollout| {
+        matches!(
+            RolloutPhase::from_name(&rollout.phase),
+            Some(RolloutPhase::Aborting { .. })
+        )
+    }) && began.elapsed() < ABORT_TIMEOUT
     {
         tokio::time::sleep(ABORT_POLL_INTERVAL).await;
         status = agents::status(&session).await.unwrap_or(status);
@@ -98,7 +100,12 @@ pub async fn abort(globals: &Globals, args: &AbortArgs) -> Result<(), Failure> {
     let session = globals.session()?;
     let mut preflight = Preflight::of_agents(&session).await;
     let rollout = agents::status(&session).await?.rollout;
-    match rollout.filter(|rollout| !matches!(rollout.phase.as_str(), "done" | "aborted")) {
+    match rollout.filter(|rollout| {
+        !matches!(
+            RolloutPhase::from_name(&rollout.phase),
+            Some(RolloutPhase::Done | RolloutPhase::Aborted)
+        )
+    }) {
         Some(rollout) => {
             let reverted = rollout
                 .steps

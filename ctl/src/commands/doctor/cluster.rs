@@ -5,8 +5,10 @@ use super::super::{CommandContext, safety};
 use crate::checks::{CheckArgs, Finding, Severity};
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::member_fields::MemberFields;
 use crate::server::unexpected_result;
 use agent_core::timing::TimingProfile;
+use agent_core::view::MemberState;
 use pg_formats::SystemId;
 use proto::control::{Cluster, Member, Problem, ProblemSeverity};
 
@@ -97,7 +99,7 @@ fn severity(cluster: &Cluster, problem: &Problem) -> Severity {
 /// restart resets that measurement on all nodes.
 pub(super) fn timing_advice(members: &[Member]) -> String {
     let minutes = |member: &Member| {
-        let is_measuring = member.state != "silent" && member.longest_silence_ms.is_some();
+        let is_measuring = member.state() != Some(MemberState::Silent) && member.longest_silence_ms.is_some();
         member
             .uptime_s
             .filter(|_| is_measuring)

@@ -7,9 +7,11 @@ use crate::commands::wal::status::fetch_archive_status;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::inapplicable::Inapplicable;
+use crate::member_fields::MemberFields;
 use crate::output::{self, Format, confirm};
 use crate::ownership::LocalCluster;
 use crate::repositories::{Repositories, RepositoryArgs, repository_failure};
+use agent_core::cluster::MemberKind;
 use repository::{RepositoryConfig, adopt, inspect, reinitialize};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -141,7 +143,11 @@ async fn known_ids(globals: &Globals, name: &str) -> Vec<String> {
         None => None,
     };
     let (mut ids, mut unreachable) = (BTreeSet::new(), Vec::new());
-    for member in members.iter().flatten().filter(|member| member.kind == "data") {
+    for member in members
+        .iter()
+        .flatten()
+        .filter(|member| member.kind() == Some(MemberKind::Data))
+    {
         let Some(session) = &session else { break };
         match fetch_archive_status(session, &member.peer).await {
             Ok(status) => {

@@ -24,6 +24,7 @@ use crate::request_error::RequestError;
 use crate::selected_cluster::SelectedCluster;
 use crate::session::{NO_TIMEOUT, Session};
 use crate::wall_time::utc;
+use agent_core::cluster::RestorePhase;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{RestoreClusterReply, RestoreClusterRequest, RestoreClusterTarget};
 use proto::control::{Cluster, Member};
@@ -140,7 +141,9 @@ async fn commit(
     status: &RestoreClusterReply,
     preflight: Preflight,
 ) -> Result<(), Failure> {
-    if status.phase != "inspecting" && status.phase != "committing" {
+    if RestorePhase::from_name(&status.phase) != Some(RestorePhase::Inspecting)
+        && RestorePhase::from_name(&status.phase) != Some(RestorePhase::Committing)
+    {
         return Err(Failure::refused(
             "not-inspecting",
             format!(
@@ -394,7 +397,10 @@ async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Resu
                     );
                     return Err(Failure::refused("restore-ended", message));
                 }
-                if !matches!(status.phase.as_str(), "stopping" | "restoring") {
+                if !matches!(
+                    RestorePhase::from_name(&status.phase),
+                    Some(RestorePhase::Stopping | RestorePhase::Restoring)
+                ) {
                     return show(globals.output, &status);
                 }
                 let restore = procedure::newest(session, Kind::Restore).await;

@@ -7,10 +7,12 @@ use super::{
 };
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::member_fields::MemberFields;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
 use crate::session::{Client, Intent, Session};
-use agent_core::cluster::ClusterRecord;
+use agent_core::cluster::{ClusterRecord, MemberKind};
+use agent_core::view::MemberState;
 use proto::control::{AddMemberRequest, Cluster, JoinRequest, Member};
 use std::path::Path;
 
@@ -190,10 +192,13 @@ async fn add_member(session: &Session, file: &NodeFile) -> Result<(), Failure> {
 /// for a moment on each earlier timeline, and a delayed one reaches the current timeline only after its delay.
 fn has_joined(cluster: &Cluster, member: &Member) -> bool {
     let primary = cluster.members.iter().find(|it| it.holder);
-    let need_not_follow = member.holder || member.kind == "witness" || member.tags.contains_key("delay");
-    let is_ready = match member.state.as_str() {
-        "streaming" => need_not_follow || primary.is_none_or(|it| it.timeline <= member.timeline),
-        "running" => need_not_follow,
+    let need_not_follow =
+        member.holder || member.kind() == Some(MemberKind::Witness) || member.tags.contains_key("delay");
+    let is_ready = match member.state() {
+        Some(MemberState::Streaming) => {
+            need_not_follow || primary.is_none_or(|it| it.timeline <= member.timeline)
+        }
+        Some(MemberState::Running) => need_not_follow,
         _ => false,
     };
     member.voter && is_ready

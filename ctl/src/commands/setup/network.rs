@@ -7,7 +7,9 @@
 use super::node_file::NodeFile;
 use super::setup_error;
 use crate::failure::Failure;
+use crate::member_fields::MemberFields;
 use crate::session::{Client, Intent, Session};
+use agent_core::view::MemberState;
 use proto::control::{CheckReachabilityRequest, Cluster};
 use proto::reachability;
 use std::net::{TcpListener, UdpSocket};
@@ -105,7 +107,7 @@ async fn reachability_failures(
     let running = cluster
         .members
         .iter()
-        .filter(|member| !["silent", "unknown"].contains(&member.state.as_str()));
+        .filter(|member| !matches!(member.state(), Some(MemberState::Silent | MemberState::Unknown)));
     for member in running.filter(|member| member.peer != own_ports.udp) {
         // Probe PostgreSQL only on the primary (`holder`), and only if this node has a PostgreSQL port to check too.
         let check_postgres = !member.postgres.is_empty() && member.holder && own_ports.tcp.len() > 1;

@@ -6,7 +6,9 @@ mod new_node;
 use super::{NodeOptions, private_file, repositories, service, setup_error, volumes};
 use crate::failure::Failure;
 use crate::local_node::{self, is_listening};
+use crate::member_fields::MemberFields;
 use crate::new_file::NewFile;
+use agent_core::cluster::MemberKind;
 use node_toml::Document;
 use proto::control::Cluster;
 use repository::RepositoryConfig;
@@ -279,7 +281,7 @@ impl NodeFile {
             (
                 member.name.as_str(),
                 member.peer.as_str(),
-                member.kind == "witness",
+                member.kind() == Some(MemberKind::Witness),
             )
         });
         let entry =

@@ -3,9 +3,10 @@
 use super::node_file::{NodeFile, hba_entry};
 use super::{NodeOptions, private_file, repositories, setup_error};
 use crate::failure::Failure;
+use crate::member_fields::MemberFields;
 use crate::new_file::NewFile;
 use crate::session::{Intent, Session};
-use agent_core::cluster::ClusterRecord;
+use agent_core::cluster::{ClusterRecord, MemberKind};
 use agent_core::shared_config::{SharedBy, SharedConfig, SharedFile};
 use nix::sys::socket::SockaddrStorage;
 use nix::unistd::{Group, User};
@@ -44,7 +45,7 @@ pub(super) async fn fetch_record(
     let mut sources: Vec<_> = cluster
         .members
         .iter()
-        .filter(|member| member.kind != "witness")
+        .filter(|member| member.kind() != Some(MemberKind::Witness))
         .collect();
     sources.sort_by_key(|member| !member.holder);
     let (mut has_old_agent, mut first_failure) = (false, None);

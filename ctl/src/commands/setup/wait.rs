@@ -2,7 +2,9 @@
 
 use super::setup_error;
 use crate::failure::Failure;
+use crate::member_fields::MemberFields;
 use crate::session::{Client, Intent, Session};
+use agent_core::view::MemberState;
 use proto::control::{Cluster, ExplainRequest, Gate, Member};
 use std::time::{Duration, Instant};
 
@@ -68,8 +70,8 @@ pub(super) async fn until_ready(
             printed = Some((key, Instant::now()));
         }
         // Copying the database and catching up count as progress, unless there is an error. So does replaying WAL.
-        let is_working =
-            member.trouble.is_empty() && ["busy", "catching-up"].contains(&member.state.as_str());
+        let is_working = member.trouble.is_empty()
+            && matches!(member.state(), Some(MemberState::Busy | MemberState::CatchingUp));
         let replayed = member.replay_lsn.filter(|_| member.voter);
         if is_working || (replayed.is_some() && replayed != last_replayed) {
             (last_replayed, last_progress_at) = (replayed, Instant::now());

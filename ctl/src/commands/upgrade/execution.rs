@@ -4,6 +4,7 @@ use super::{Client, POLL_INTERVAL, call_upgrade};
 use crate::failure::Failure;
 use crate::output::escape_control;
 use crate::session::{Intent, Session};
+use agent_core::cluster::UpgradePhase;
 use proto::upgrade::{DirectRequest, Status, StatusRequest, UpgradeState};
 use std::time::{Duration, Instant};
 
@@ -18,9 +19,9 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy)]
 pub(super) enum Goal {
     Phase {
-        reached: &'static str,
+        reached: UpgradePhase,
         /// The phases to which a failed request returns.
-        reverted: &'static [&'static str],
+        reverted: &'static [UpgradePhase],
     },
     /// The upgrade no longer exists. Such a request cannot be reverted: an agent that shows a phase is only lagging.
     Removed,
@@ -28,14 +29,15 @@ pub(super) enum Goal {
 
 impl Goal {
     fn is_reached(self, upgrade: &UpgradeState) -> bool {
-        matches!(self, Goal::Phase { reached, .. } if upgrade.phase == reached)
+        matches!(self, Goal::Phase { reached, .. } if UpgradePhase::from_name(&upgrade.phase) == Some(reached))
     }
 
     /// Returns whether the upgrade is in an earlier phase, although no action (`order`) is pending.
     fn has_failed(self, upgrade: &UpgradeState) -> bool {
         match self {
             Goal::Phase { reverted, .. } => {
-                reverted.contains(&upgrade.phase.as_str()) && upgrade.order.is_empty()
+                UpgradePhase::from_name(&upgrade.phase).is_some_and(|phase| reverted.contains(&phase))
+                    && upgrade.order.is_empty()
             }
             Goal::Removed => false,
         }
@@ -65,7 +67,7 @@ pub(super) async fn execute(
         }
         if goal.is_reached(&upgrade) {
             // After a finish with `--replace`, the agents are moving to the new cluster, and cannot all report it.
-            if !(upgrade.replace && upgrade.phase == "finished") {
+            if !(upgrade.replace && UpgradePhase::from_name(&upgrade.phase) == Some(UpgradePhase::Finished)) {
                 session.wait_until_visible().await;
             }
             return Ok(upgrade);
@@ -196,8 +198,8 @@ mod tests {
             ..UpgradeState::default()
         };
         let cutover = Goal::Phase {
-            reached: "switched",
-            reverted: &["following"],
+            reached: UpgradePhase::Switched,
+            reverted: &[UpgradePhase::Following],
         };
         assert!(!cutover.has_failed(&state("following", "cutover")));
         assert!(cutover.has_failed(&state("following", "")));

@@ -3,6 +3,7 @@
 use crate::failure::Failure;
 use crate::preflight::Preflight;
 use crate::session::Session;
+use agent_core::cluster::UpgradePhase;
 use proto::upgrade::UpgradeState;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,13 +15,22 @@ pub(super) enum Step {
 }
 
 /// Returns the phases in which the agents accept `step`.
-fn phases(step: Step, uses_pg_upgrade: bool) -> &'static [&'static str] {
+fn phases(step: Step, uses_pg_upgrade: bool) -> &'static [UpgradePhase] {
     match (step, uses_pg_upgrade) {
-        (Step::Cutover, false) => &["following"],
-        (Step::Cutover, true) => &["ready"],
-        (Step::Rollback | Step::Finish, _) => &["switched"],
-        (Step::Abort, false) => &["building", "copying", "following"],
-        (Step::Abort, true) => &["building", "ready", "stopping", "converting"],
+        (Step::Cutover, false) => &[UpgradePhase::Following],
+        (Step::Cutover, true) => &[UpgradePhase::Ready],
+        (Step::Rollback | Step::Finish, _) => &[UpgradePhase::Switched],
+        (Step::Abort, false) => &[
+            UpgradePhase::Building,
+            UpgradePhase::Copying,
+            UpgradePhase::Following,
+        ],
+        (Step::Abort, true) => &[
+            UpgradePhase::Building,
+            UpgradePhase::Ready,
+            UpgradePhase::Stopping,
+            UpgradePhase::Converting,
+        ],
     }
 }
 
@@ -33,7 +43,8 @@ pub(super) fn check(step: Step, upgrade: Option<UpgradeState>) -> Result<Upgrade
         )
     })?;
     let allowed = phases(step, !upgrade.pg_upgrade.is_empty());
-    if !allowed.contains(&upgrade.phase.as_str()) {
+    if !UpgradePhase::from_name(&upgrade.phase).is_some_and(|phase| allowed.contains(&phase)) {
+        let allowed: Vec<_> = allowed.iter().map(|phase| phase.name()).collect();
         let message = format!(
             "this command is allowed only in phase \"{}\"; the upgrade is in phase \"{}\"",
             allowed.join("\" or \""),

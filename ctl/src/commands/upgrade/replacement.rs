@@ -4,8 +4,11 @@
 //! upgrade finish` moves the new servers and agents to the old cluster's ports.
 
 use crate::failure::Failure;
+use crate::member_fields::MemberFields;
 use crate::output::escape_control;
 use crate::session::Session;
+use agent_core::cluster::MemberKind;
+use agent_core::view::MemberState;
 use proto::control::Cluster;
 use std::time::{Duration, Instant};
 
@@ -39,8 +42,9 @@ fn is_settled(cluster: &Cluster, since_move: Duration) -> bool {
     let is_ready = |member: &proto::control::Member| match member.holder {
         true => member.gate_open == Some(true),
         false => {
-            member.kind == "witness"
-                || member.state == "streaming" && member.report_age_ms.is_some_and(is_current)
+            member.kind() == Some(MemberKind::Witness)
+                || member.state() == Some(MemberState::Streaming)
+                    && member.report_age_ms.is_some_and(is_current)
         }
     };
     cluster.members.iter().any(|it| it.holder) && cluster.members.iter().all(is_ready)

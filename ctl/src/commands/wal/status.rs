@@ -5,10 +5,12 @@
 
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::member_fields::MemberFields;
 use crate::output::{self, Format, or_dash, text_or_dash};
 use crate::request_error::RequestError;
 use crate::session::Session;
 use crate::wall_time::{format_duration, utc};
+use agent_core::cluster::MemberKind;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{ArchiveStatus, StatusRequest};
 use std::time::Duration;
@@ -20,7 +22,11 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
     let cluster = session.cluster().await?;
     let mut answers = Vec::new();
     let mut errors = Vec::new();
-    for member in cluster.members.iter().filter(|member| member.kind == "data") {
+    for member in cluster
+        .members
+        .iter()
+        .filter(|member| member.kind() == Some(MemberKind::Data))
+    {
         match fetch_archive_status(&session, &member.peer).await {
             Ok(status) => answers.push(status),
             Err(error) => errors.push(error.at_member(member)),

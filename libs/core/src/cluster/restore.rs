@@ -11,6 +11,7 @@ use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, EpochChange, EventKind, MemberKind};
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
+use crate::wire_names::wire_names;
 use pg_formats::{Lsn, Position, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
@@ -144,18 +145,12 @@ pub enum RestorePhase {
     Committing,
 }
 
-impl RestorePhase {
-    /// Returns the name for display.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            RestorePhase::Stopping => "stopping",
-            RestorePhase::Restoring => "restoring",
-            RestorePhase::Inspecting => "inspecting",
-            RestorePhase::Committing => "committing",
-        }
-    }
-}
+wire_names!(RestorePhase {
+    Stopping => "stopping",
+    Restoring => "restoring",
+    Inspecting => "inspecting",
+    Committing => "committing",
+});
 
 /// A restore that has ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,6 +9,7 @@
 
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
+use crate::wire_names::wire_names;
 use serde::{Deserialize, Serialize};
 use units::Size;
 
@@ -170,23 +171,21 @@ pub enum RolloutPhase {
     Aborted,
 }
 
+// The name does not include `undo`, so a parsed phase says nothing about it.
+wire_names!(RolloutPhase {
+    Running => "running",
+    Paused => "paused",
+    Failed => "failed",
+    Aborting { undo: false } => "aborting",
+    Done => "done",
+    Aborted => "aborted",
+});
+
 impl RolloutPhase {
     /// Returns whether the phase is final.
     #[must_use]
     pub fn has_ended(self) -> bool {
         matches!(self, RolloutPhase::Done | RolloutPhase::Aborted)
-    }
-
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            RolloutPhase::Running => "running",
-            RolloutPhase::Paused => "paused",
-            RolloutPhase::Failed => "failed",
-            RolloutPhase::Aborting { .. } => "aborting",
-            RolloutPhase::Done => "done",
-            RolloutPhase::Aborted => "aborted",
-        }
     }
 }
 

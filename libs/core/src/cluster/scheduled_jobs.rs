@@ -13,6 +13,7 @@ use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, ComparisonRecord, EventKind, MemberKind, Settings};
 use crate::ids::NodeId;
 use crate::time::WallTime;
+use crate::wire_names::wire_names;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -34,6 +35,14 @@ pub enum JobKind {
     /// Verification of a part of every repository.
     Verify,
 }
+
+wire_names!(JobKind {
+    Backup => "backup",
+    Drill => "drill",
+    Dump => "dump",
+    Expire => "expire",
+    Verify => "verify",
+});
 
 /// A run of a job that a node has claimed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -181,18 +190,6 @@ impl JobKind {
         JobKind::Expire,
         JobKind::Verify,
     ];
-
-    /// Returns the name used in settings and events.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            JobKind::Backup => "backup",
-            JobKind::Drill => "drill",
-            JobKind::Dump => "dump",
-            JobKind::Expire => "expire",
-            JobKind::Verify => "verify",
-        }
-    }
 
     /// Returns this job's schedule setting.
     #[must_use]

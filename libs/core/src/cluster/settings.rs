@@ -7,6 +7,7 @@
 use super::{AUTO, ServerSettings, StonithMode};
 use crate::service::ServiceFailover;
 use crate::timing::{Timing, TimingProfile};
+use crate::wire_names::wire_names;
 use serde::{Deserialize, Serialize};
 
 /// The replication mode: which standbys a commit waits for, and when automatic failover is possible.
@@ -21,6 +22,12 @@ pub enum SyncMode {
     /// Commits wait for no standby. A failover may lose up to `max_lag_bytes`.
     Async,
 }
+
+wire_names!(SyncMode {
+    Quorum => "quorum",
+    Strict => "strict",
+    Async => "async",
+});
 
 /// The sites from which synchronous standbys are chosen. A node's site, such as its data center, is given by a tag.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

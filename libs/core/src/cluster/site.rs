@@ -18,6 +18,7 @@ use super::{
 };
 use crate::ids::{Epoch, NodeId};
 use crate::time::WallTime;
+use crate::wire_names::wire_names;
 use redact::Secret;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,17 +66,11 @@ pub enum SitePhase {
     TakingOver,
 }
 
-impl SitePhase {
-    /// Returns the name for display.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            SitePhase::Stopping => "stopping",
-            SitePhase::Following => "following",
-            SitePhase::TakingOver => "taking-over",
-        }
-    }
-}
+wire_names!(SitePhase {
+    Stopping => "stopping",
+    Following => "following",
+    TakingOver => "taking-over",
+});
 
 /// The source and phase of a standby cluster. The standby leader is stored in `ClusterState::creator`, because it
 /// supplies the data.

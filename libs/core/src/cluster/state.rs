@@ -11,6 +11,7 @@ use super::{Event, LeaseVoters, ManualFence, Replica, Settings, StonithProof, Sy
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
 use crate::time::WallTime;
 use crate::view::StandbyConnection;
+use crate::wire_names::wire_names;
 use pg_formats::{Lsn, SystemId, TimelineId};
 use redact::Secret;
 use serde::{Deserialize, Serialize};
@@ -217,16 +218,10 @@ pub enum MemberKind {
     Witness,
 }
 
-impl MemberKind {
-    /// The name in the API.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            MemberKind::Data => "data",
-            MemberKind::Witness => "witness",
-        }
-    }
-}
+wire_names!(MemberKind {
+    Data => "data",
+    Witness => "witness",
+});
 
 /// The passwords of the agents' database roles, generated at bootstrap.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -20,6 +20,7 @@ use super::{
 };
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
+use crate::wire_names::wire_names;
 use redact::Secret;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -63,26 +64,20 @@ pub enum UpgradePhase {
     Finished,
 }
 
-impl UpgradePhase {
-    /// Returns the name for display.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            UpgradePhase::Building => "building",
-            UpgradePhase::Copying => "copying",
-            UpgradePhase::Following => "following",
-            UpgradePhase::Ready => "ready",
-            UpgradePhase::Stopping => "stopping",
-            UpgradePhase::Converting => "converting",
-            UpgradePhase::CuttingOver => "cutting-over",
-            UpgradePhase::Switched => "switched",
-            UpgradePhase::RollingBack => "rolling-back",
-            UpgradePhase::Aborting => "aborting",
-            UpgradePhase::Finishing => "finishing",
-            UpgradePhase::Finished => "finished",
-        }
-    }
-}
+wire_names!(UpgradePhase {
+    Building => "building",
+    Copying => "copying",
+    Following => "following",
+    Ready => "ready",
+    Stopping => "stopping",
+    Converting => "converting",
+    CuttingOver => "cutting-over",
+    Switched => "switched",
+    RollingBack => "rolling-back",
+    Aborting => "aborting",
+    Finishing => "finishing",
+    Finished => "finished",
+});
 
 /// An action that an operator requests for an upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

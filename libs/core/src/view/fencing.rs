@@ -1,5 +1,6 @@
 //! What a node reports about the mechanisms that stop its server when the lease expires.
 
+use crate::wire_names::wire_names;
 use serde::{Deserialize, Serialize};
 
 /// The mechanisms that fence the server at the lease deadline if the agent cannot. For display only: `Timing::fence_ms`
@@ -31,6 +32,12 @@ pub enum FenceLayerState {
     Missing,
 }
 
+wire_names!(FenceLayerState {
+    On => "on",
+    Off => "off",
+    Missing => "missing",
+});
+
 /// The status of a node's watchdog, the device that resets the machine when keepalives stop.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchdogReport {
@@ -54,3 +61,9 @@ pub enum WatchdogState {
     /// The device is missing, or the lease timing parameters cannot accommodate it.
     Absent,
 }
+
+wire_names!(WatchdogState {
+    Armed => "armed",
+    Ready => "ready",
+    Absent => "absent",
+});

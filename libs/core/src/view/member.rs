@@ -2,6 +2,7 @@
 
 use super::{NodeReport, Server};
 use crate::cluster::MemberKind;
+use crate::wire_names::wire_names;
 
 /// The role in which a member last reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,6 +13,13 @@ pub enum MemberRole {
     Unknown,
 }
 
+wire_names!(MemberRole {
+    Primary => "primary",
+    Standby => "standby",
+    Witness => "witness",
+    Unknown => "unknown",
+});
+
 impl MemberRole {
     #[must_use]
     pub fn of(kind: MemberKind, server: Option<&Server>) -> MemberRole {
@@ -20,16 +28,6 @@ impl MemberRole {
             (MemberKind::Data, Some(Server::Primary(_))) => MemberRole::Primary,
             (MemberKind::Data, Some(Server::Standby(_))) => MemberRole::Standby,
             (MemberKind::Data, _) => MemberRole::Unknown,
-        }
-    }
-
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            MemberRole::Primary => "primary",
-            MemberRole::Standby => "standby",
-            MemberRole::Witness => "witness",
-            MemberRole::Unknown => "unknown",
         }
     }
 }
@@ -54,6 +52,20 @@ pub enum MemberState {
     Unresponsive,
 }
 
+wire_names!(MemberState {
+    Unknown => "unknown",
+    Silent => "silent",
+    Running => "running",
+    Streaming => "streaming",
+    CatchingUp => "catching-up",
+    Starting => "starting",
+    Down => "down",
+    NoData => "no-data",
+    Unusable => "unusable",
+    Busy => "busy",
+    Unresponsive => "unresponsive",
+});
+
 impl MemberState {
     /// Returns the state according to a current report.
     #[must_use]
@@ -73,23 +85,6 @@ impl MemberState {
             Some(Server::Unusable { .. }) => MemberState::Unusable,
             Some(Server::Busy { .. }) => MemberState::Busy,
             Some(Server::Unresponsive { .. }) => MemberState::Unresponsive,
-        }
-    }
-
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            MemberState::Unknown => "unknown",
-            MemberState::Silent => "silent",
-            MemberState::Running => "running",
-            MemberState::Streaming => "streaming",
-            MemberState::CatchingUp => "catching-up",
-            MemberState::Starting => "starting",
-            MemberState::Down => "down",
-            MemberState::NoData => "no-data",
-            MemberState::Unusable => "unusable",
-            MemberState::Busy => "busy",
-            MemberState::Unresponsive => "unresponsive",
         }
     }
 }

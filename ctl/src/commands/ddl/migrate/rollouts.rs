@@ -7,6 +7,7 @@ use super::{Run, directory};
 use crate::failure::Failure;
 use crate::output::confirm;
 use crate::session::{Intent, Session};
+use agent_core::cluster::RolloutPhase;
 use ddl::migrate::{CONCURRENT_CHANGE, File, Series, State};
 use ddl::plan::Step;
 use proto::rollout::{DirectRequest, MigrationsRequest, RolloutState};
@@ -105,7 +106,8 @@ impl Run<'_> {
     /// Discards or resumes a failed rollout of another invocation.
     async fn take_over(&mut self, rollout: &RolloutState, records: &Records) -> Result<(), Failure> {
         let primary = &records.primary;
-        let is_failed_migration = rollout.phase == "failed" && rollout.name.starts_with(PREFIX);
+        let is_failed_migration = RolloutPhase::from_name(&rollout.phase) == Some(RolloutPhase::Failed)
+            && rollout.name.starts_with(PREFIX);
         if !is_failed_migration || self.args.dry_run {
             return Err(records::blocked_by(rollout));
         }
@@ -219,9 +221,9 @@ impl Run<'_> {
             .await?
             .rollout
             .unwrap_or_default();
-        match rollout.phase.as_str() {
-            "done" => Ok(()),
-            "failed" if has_no_effect(&rollout) => {
+        match RolloutPhase::from_name(&rollout.phase) {
+            Some(RolloutPhase::Done) => Ok(()),
+            Some(RolloutPhase::Failed) if has_no_effect(&rollout) => {
                 command(&self.session, &rollout, "abort").await?;
                 wait_while_active(&self.session, id).await;
                 Err(Failure::Refused {
@@ -234,7 +236,7 @@ impl Run<'_> {
                            file, record it with --baseline VERSION.".to_owned(),
                 })
             }
-            "failed" => Err(partly_applied(&rollout)),
+            Some(RolloutPhase::Failed) => Err(partly_applied(&rollout)),
             _ => Err(Failure::Refused {
                 id: "rollout-aborted".to_owned(),
                 message: format!("rollout {:?} was aborted by another client", rollout.name),
@@ -254,7 +256,11 @@ async fn wait_while_active(session: &Session, id: &str) {
             .ok()
             .and_then(|status| status.rollout);
         if !current.is_some_and(|rollout| {
-            rollout.id == id && matches!(rollout.phase.as_str(), "running" | "aborting")
+            rollout.id == id
+                && matches!(
+                    RolloutPhase::from_name(&rollout.phase),
+                    Some(RolloutPhase::Running | RolloutPhase::Aborting { .. })
+                )
         }) {
             return;
         }
