@@ -76,6 +76,8 @@ impl PowerOff {
             tokio::time::sleep(Duration::from_millis(self.settings.stonith_pause_ms)).await;
             let report_age = self.coordinator.node.reports.age(self.target);
             if report_age.is_some_and(|age| age < ALIVE_WINDOW) {
+                let now = self.coordinator.node.clock.now();
+                self.coordinator.lock_inner().memory.abandon_power_off(epoch, now);
                 return;
             }
         }

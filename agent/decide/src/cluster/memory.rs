@@ -126,6 +126,13 @@ impl Memory {
         is_first_failure
     }
 
+    /// Records that the agent omits the retry that it has announced, so that a decision can start another.
+    pub fn abandon_power_off(&mut self, epoch: Epoch, now: MonoTime) {
+        if let Some(progress) = self.power_off_in(epoch) {
+            progress.ended = Some(now);
+        }
+    }
+
     fn power_off_in(&mut self, epoch: Epoch) -> Option<&mut StonithProgress> {
         self.0.stonith.as_mut().filter(|progress| progress.epoch == epoch)
     }
@@ -147,6 +154,15 @@ mod tests {
         assert_eq!(memory.stonith.as_ref().map(|progress| progress.tries), Some(2));
         assert!(memory.begin_power_off(Epoch(2)));
         assert_eq!(memory.stonith.as_ref().map(|progress| progress.tries), Some(0));
+    }
+
+    #[test]
+    fn an_abandoned_power_off_can_begin_again() {
+        let (mut memory, now) = (Memory::default(), MonoTime(5));
+        memory.begin_power_off(Epoch(1));
+        memory.record_power_off(Epoch(1), &PowerOffAttempt::Retrying("no route".to_owned()), now);
+        memory.abandon_power_off(Epoch(1), now);
+        assert!(memory.begin_power_off(Epoch(1)));
     }
 
     #[test]
