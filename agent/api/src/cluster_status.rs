@@ -10,14 +10,14 @@ use super::feature_level::feature_level;
 use super::{assessment, milliseconds, restarts, site};
 use agent_core::catalog::node_problems;
 use agent_core::cluster::{
-    Cause, ClusterState, EpochRecord, FailoverRisk, Member, MemberKind, SyncMode, sync_mode_name,
+    Cause, ClusterState, EpochRecord, FailoverRisk, Member, MemberKind, SyncMode,
 };
 use agent_core::ids::NodeId;
 use agent_core::probe_results::Disk;
 use agent_core::reason::Reason;
 use agent_core::view::{
-    ClusterView, FenceLayer, FenceLayerState, MemberRole, MemberState, NodeReport, PgObservation, Server,
-    WatchdogReport, WatchdogState,
+    ClusterView, FenceLayer, MemberRole, MemberState, NodeReport, PgObservation, Server,
+    WatchdogReport,
 };
 use agent_health::{Answer, Assessment, Evidence, assess};
 use agent_ports::{Consensus, Overview};
@@ -301,7 +301,7 @@ fn sync_set(state: &ClusterState) -> wire::SyncSet {
     // `k` is the number of standbys that must have a commit. It is zero in asynchronous or degraded operation.
     let required = rule.map(|rule| rule.k).unwrap_or_default();
     wire::SyncSet {
-        mode: sync_mode_name(state.settings.sync_mode).to_owned(),
+        mode: state.settings.sync_mode.name().to_owned(),
         required,
         members: rule
             .map(|rule| rule.members.iter().map(|node| state.name_of(*node)).collect())
@@ -355,26 +355,16 @@ fn epoch_record(state: &ClusterState, record: &EpochRecord) -> wire::EpochRecord
 
 /// Converts the state of one fencing mechanism: the guard process or the kernel's packet filter.
 fn fence_layer(layer: &FenceLayer) -> wire::FenceLayer {
-    let state = match layer.state {
-        FenceLayerState::On => "on",
-        FenceLayerState::Off => "off",
-        FenceLayerState::Missing => "missing",
-    };
     wire::FenceLayer {
-        state: state.to_owned(),
+        state: layer.state.name().to_owned(),
         detail: layer.detail.clone(),
         ..Default::default()
     }
 }
 
 fn watchdog(report: &WatchdogReport) -> wire::WatchdogState {
-    let state = match report.state {
-        WatchdogState::Armed => "armed",
-        WatchdogState::Ready => "ready",
-        WatchdogState::Absent => "absent",
-    };
     wire::WatchdogState {
-        state: state.to_owned(),
+        state: report.state.name().to_owned(),
         required: report.required,
         timeout_s: report.timeout_s,
         detail: report.detail.clone(),

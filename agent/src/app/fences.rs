@@ -13,7 +13,6 @@ use crate::guard_command::GuardArguments;
 use crate::lease::{self, Fences, Lease};
 use crate::shutdown::StopTargets;
 use agent_config::{FencePolicy, edited_parameters};
-use agent_core::view::FenceLayerState;
 use agent_fencing::Fencer;
 use agent_fencing::guard::{Guard, GuardProgram};
 use agent_fencing::kernel_lease::{KernelLeaseSetup, TableId};
@@ -115,11 +114,7 @@ impl Agent<'_> {
             agent_fencing::clock::read,
         )?;
         let report = setup.report();
-        let state = match report.state {
-            FenceLayerState::On => "on",
-            FenceLayerState::Off => "off",
-            FenceLayerState::Missing => "missing",
-        };
+        let state = report.state.name();
         tracing::info!(state, detail = report.detail, "kernel lease");
         Ok(setup)
     }

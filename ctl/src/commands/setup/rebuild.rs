@@ -364,7 +364,7 @@ fn commit(
             .state
             .settings
             .get("sync_mode")
-            .is_some_and(|mode| mode == "strict"),
+            .is_some_and(|mode| mode == agent_core::cluster::SyncMode::Strict.name()),
         former_cluster_ids: selection.initial.former_cluster_ids,
         not_restored: selection.not_restored,
     };

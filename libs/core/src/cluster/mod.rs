@@ -109,7 +109,7 @@ pub use scheduled_switchover::PlannedSwitchover;
 pub use server_settings::{ServerSettings, SettingChange};
 pub use settings::{BackupSourceRule, Settings, SettingsError, SyncMode, SyncSite};
 pub use settings_history::SettingsVersion;
-pub use settings_keys::{AssignError, BadValueReason, SETTING_KEYS, SettingKey, sync_mode_name};
+pub use settings_keys::{AssignError, BadValueReason, SETTING_KEYS, SettingKey};
 pub use site::{SiteCommand, SitePhase, SourceSite, StandbyClusterState};
 pub use slot_fates::{LocalSlot, LocalSlotKind, SlotPlan};
 pub use state::{

@@ -130,11 +130,9 @@ pub const SETTING_KEYS: &[SettingKey] = &[
          cluster records that, writes continue, and automatic failover is disabled until a standby is \
          in sync again. `strict`: writes block if too few remain. `async`: commits do not wait, and a \
          failover can lose `max_lag_bytes` of WAL, plus what a cut-off primary commits until its lease ends.",
-        get: |settings| sync_mode_name(settings.sync_mode).to_owned(),
+        get: |settings| settings.sync_mode.name().to_owned(),
         set: |settings, text| {
-            let mode = [SyncMode::Quorum, SyncMode::Strict, SyncMode::Async]
-                .into_iter()
-                .find(|mode| sync_mode_name(*mode) == text.trim());
+            let mode = SyncMode::from_name(text.trim());
             mode.map(|mode| settings.sync_mode = mode).is_some()
         },
     },
@@ -482,16 +480,6 @@ fn normalize(key: &str, text: &str) -> Result<String, BadValueReason> {
         _ => return Ok(text.to_owned()),
     };
     Ok(unit.parse(text)?.to_string())
-}
-
-/// Returns the name of a mode in settings and on the command line.
-#[must_use]
-pub fn sync_mode_name(mode: SyncMode) -> &'static str {
-    match mode {
-        SyncMode::Quorum => "quorum",
-        SyncMode::Strict => "strict",
-        SyncMode::Async => "async",
-    }
 }
 
 impl SettingKey {
