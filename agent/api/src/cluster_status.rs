@@ -9,15 +9,12 @@
 use super::feature_level::feature_level;
 use super::{assessment, milliseconds, restarts, site};
 use agent_core::catalog::node_problems;
-use agent_core::cluster::{
-    Cause, ClusterState, EpochRecord, FailoverRisk, Member, MemberKind, SyncMode,
-};
+use agent_core::cluster::{Cause, ClusterState, EpochRecord, FailoverRisk, Member, MemberKind, SyncMode};
 use agent_core::ids::NodeId;
 use agent_core::probe_results::Disk;
 use agent_core::reason::Reason;
 use agent_core::view::{
-    ClusterView, FenceLayer, MemberRole, MemberState, NodeReport, PgObservation, Server,
-    WatchdogReport,
+    ClusterView, FenceLayer, MemberRole, MemberState, NodeReport, PgObservation, Server, WatchdogReport,
 };
 use agent_health::{Answer, Assessment, Evidence, assess};
 use agent_ports::{Consensus, Overview};

@@ -144,13 +144,10 @@ impl UpgradeService {
         // Maps an address of this cluster to the corresponding address of the new cluster.
         let in_new_cluster = |address: &String| with_port_offset(address, upgrade.port_offset).ok();
         // The name of the operator's pending request, or an empty string.
-        let order = upgrade.pending_request.map_or("", |order| match order {
-            UpgradeRequest::Cutover => "cutover",
-            UpgradeRequest::Rollback => "rollback",
-            UpgradeRequest::Abort => "abort",
-            UpgradeRequest::Finish => "finish",
-            UpgradeRequest::Pause | UpgradeRequest::Resume => "",
-        });
+        let order = match upgrade.pending_request {
+            None | Some(UpgradeRequest::Pause | UpgradeRequest::Resume) => "",
+            Some(request) => request.name(),
+        };
         let state_dir = self.upgrades.file.paths(upgrade.to).state_dir;
         let health = upgrade.current_health().cloned().unwrap_or_default();
         wire::UpgradeState {
@@ -312,19 +309,11 @@ impl UpgradeRpc for UpgradeService {
         } = request.into_inner();
         let request = request_id(request)?;
         self.require_upgrade_level()?;
-        let order = match order.as_str() {
-            "cutover" => UpgradeRequest::Cutover,
-            "rollback" => UpgradeRequest::Rollback,
-            "abort" => UpgradeRequest::Abort,
-            "finish" => UpgradeRequest::Finish,
-            "pause" => UpgradeRequest::Pause,
-            "resume" => UpgradeRequest::Resume,
-            other => {
-                let message = format!(
-                    "unrecognized action {other:?}: expected cutover, rollback, abort, finish, pause or resume"
-                );
-                return Err(refuse(Code::InvalidArgument, "bad-order", message, ""));
-            }
+        let Some(order) = UpgradeRequest::from_name(&order) else {
+            let message = format!(
+                "unrecognized action {order:?}: expected cutover, rollback, abort, finish, pause or resume"
+            );
+            return Err(refuse(Code::InvalidArgument, "bad-order", message, ""));
         };
         let state = self.upgrades.consensus.state();
         // Validate the operator's consent: to the data loss of a rollback after `pg_upgrade`, and to differences.

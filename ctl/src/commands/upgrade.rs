@@ -26,7 +26,7 @@ use crate::inapplicable::Inapplicable;
 use crate::output::{self, Format, confirm};
 use crate::preflight::{Consent, Unattended};
 use crate::session::{Intent, Session};
-use agent_core::cluster::UpgradePhase;
+use agent_core::cluster::{UpgradePhase, UpgradeRequest};
 use execution::Goal;
 use preflight::Step;
 use proto::upgrade::upgrade_client::UpgradeClient;
@@ -143,7 +143,7 @@ struct AcceptArgs {
 }
 
 impl AcceptArgs {
-    fn request(&self, command: &str) -> DirectRequest {
+    fn request(&self, command: UpgradeRequest) -> DirectRequest {
         DirectRequest {
             accept: self.accept.clone(),
             ..request(command)
@@ -152,10 +152,10 @@ impl AcceptArgs {
 }
 
 /// Returns a request for `command`, such as `cutover` or `abort`. The gRPC field for the command is called `order`.
-fn request(command: &str) -> DirectRequest {
+fn request(command: UpgradeRequest) -> DirectRequest {
     DirectRequest {
         request: Session::request_id(),
-        order: command.to_owned(),
+        order: command.name().to_owned(),
         ..DirectRequest::default()
     }
 }
@@ -200,8 +200,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             roll_back_in_place(globals, &session, args).await
         }
         Command::Rollback(args) => roll_back(globals, &session, args).await,
-        Command::Pause => send_command(globals, "pause").await,
-        Command::Resume => send_command(globals, "resume").await,
+        Command::Pause => send_command(globals, UpgradeRequest::Pause).await,
+        Command::Resume => send_command(globals, UpgradeRequest::Resume).await,
         Command::Compare => compare(globals).await,
         Command::Abort(args) => abort(globals, &session, args.consent).await,
         Command::Finish(args) => finish(globals, &session, args).await,
@@ -232,7 +232,7 @@ async fn cut_over(globals: &Globals, session: &Session, args: &AcceptArgs) -> Re
         reached: UpgradePhase::Switched,
         reverted: &[UpgradePhase::Following],
     };
-    let state = execution::execute(session, args.request("cutover"), goal).await?;
+    let state = execution::execute(session, args.request(UpgradeRequest::Cutover), goal).await?;
     let state = wait_for_downtime(session, state, DOWNTIME_POLLS).await;
     let message = match state.can_roll_back {
         Some(false) => "the new cluster is serving clients",
@@ -250,7 +250,7 @@ async fn cut_over_in_place(globals: &Globals, session: &Session, args: &AcceptAr
         reached: UpgradePhase::Switched,
         reverted: &[UpgradePhase::Ready, UpgradePhase::Building],
     };
-    let state = execution::execute(session, args.request("cutover"), goal).await?;
+    let state = execution::execute(session, args.request(UpgradeRequest::Cutover), goal).await?;
     let state = wait_for_downtime(session, state, IN_PLACE_DOWNTIME_POLLS).await;
     // The message offers no rollback, because that loses writes and may be impossible.
     print_cutover_result(globals.output, &state, "the new cluster is serving clients")
@@ -264,7 +264,7 @@ async fn roll_back(globals: &Globals, session: &Session, args: &RollbackArgs) ->
         reached: UpgradePhase::Following,
         reverted: &[UpgradePhase::Switched],
     };
-    let state = execution::execute(session, args.answer.request("rollback"), goal).await?;
+    let state = execution::execute(session, args.answer.request(UpgradeRequest::Rollback), goal).await?;
     let state = wait_for_downtime(session, state, DOWNTIME_POLLS).await;
     let message = "the old cluster is serving clients again, and the new cluster replicates from it";
     print_cutover_result(globals.output, &state, message)
@@ -284,7 +284,7 @@ async fn roll_back_in_place(
     approve(globals, session, Step::Rollback, consent, question).await?;
     let request = DirectRequest {
         accept_data_loss: args.accept_data_loss,
-        ..request("rollback")
+        ..request(UpgradeRequest::Rollback)
     };
     execution::execute(session, request, Goal::Removed).await?;
     let message = "the old version is serving clients again, and the new cluster is removed";
@@ -295,7 +295,7 @@ async fn roll_back_in_place(
 async fn abort(globals: &Globals, session: &Session, consent: Consent) -> Result<(), Failure> {
     let question = "Abort the upgrade and remove the new cluster?";
     approve(globals, session, Step::Abort, consent, question).await?;
-    execution::execute(session, request("abort"), Goal::Removed).await?;
+    execution::execute(session, request(UpgradeRequest::Abort), Goal::Removed).await?;
     let message = "upgrade aborted; each node removes its part of the new cluster";
     output::step(globals.output, message)?;
     output::changed(globals.output, true)
@@ -309,7 +309,7 @@ async fn finish(globals: &Globals, session: &Session, args: &AcceptArgs) -> Resu
         reached: UpgradePhase::Finished,
         reverted: &[UpgradePhase::Switched],
     };
-    let state = execution::execute(session, args.request("finish"), goal).await?;
+    let state = execution::execute(session, args.request(UpgradeRequest::Finish), goal).await?;
     if state.replace {
         // Wait for the new cluster to move to the original ports.
         replacement::wait(session, &old).await?;
@@ -370,7 +370,7 @@ async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
 }
 
 /// Sends `command` and prints the status in the reply, without waiting for a phase.
-async fn send_command(globals: &Globals, command: &str) -> Result<(), Failure> {
+async fn send_command(globals: &Globals, command: UpgradeRequest) -> Result<(), Failure> {
     let request = request(command);
     let rpc = async |mut client: Client| client.direct(request.clone()).await;
     let status = call_upgrade(&globals.session()?, Intent::Write, rpc).await?;

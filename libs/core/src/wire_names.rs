@@ -32,7 +32,7 @@ pub(crate) use wire_names;
 #[cfg(test)]
 mod tests {
     use crate::cluster::{
-        JobKind, MemberKind, RestorePhase, RolloutPhase, SitePhase, SyncMode, UpgradePhase,
+        JobKind, MemberKind, RestorePhase, RolloutPhase, SitePhase, SyncMode, UpgradePhase, UpgradeRequest,
     };
     use crate::view::{FenceLayerState, MemberRole, MemberState, WatchdogState};
 
@@ -60,7 +60,8 @@ mod tests {
             RolloutPhase,
             SitePhase,
             SyncMode,
-            UpgradePhase
+            UpgradePhase,
+            UpgradeRequest
         );
     }
 }

@@ -371,9 +371,7 @@ async fn role_mismatch(connection: &mut Connection, required: &str) -> Result<Op
     let is_standby_or_read_only = match (required, standby, read_only) {
         ("any", ..) => return Ok(None),
         ("primary" | "standby", Some(standby), _) => standby,
-        ("primary" | "standby", None, _) => {
-            connection.value("SELECT pg_catalog.pg_is_in_recovery()").await?
-        }
+        ("primary" | "standby", None, _) => connection.value("SELECT pg_catalog.pg_is_in_recovery()").await?,
         (_, Some(standby), Some(read_only)) => standby || read_only,
         _ => connection.value("SHOW transaction_read_only").await?,
     };

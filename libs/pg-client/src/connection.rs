@@ -122,7 +122,11 @@ impl Connection {
                     let row = columns(&self.body).and_then(|values| Row::new(Arc::clone(&names), values));
                     rows.push(row.ok_or_else(|| Error::unexpected(b'D'))?);
                 }
-                b'T' => names = column_names(&self.body).ok_or_else(|| Error::unexpected(b'T'))?.into(),
+                b'T' => {
+                    names = column_names(&self.body)
+                        .ok_or_else(|| Error::unexpected(b'T'))?
+                        .into()
+                }
                 b'C' => {}
                 b'Z' => return Ok(rows.into_iter().collect()),
                 other => return Err(Error::unexpected(other)),

@@ -294,8 +294,13 @@ mod tests {
         let two_rows = Rows::from_text(&["n"], &[&[Some("1")], &[Some("2")]]);
         assert_eq!(two_rows.values(), Ok(vec![1, 2]));
         assert_eq!(two_rows.optional_value::<i32>(), Err(RowError::RowCount(2)));
-        let row = Rows::from_text(&["n", "n"], &[&[Some("1"), Some("2")]]).one().unwrap();
+        let row = Rows::from_text(&["n", "n"], &[&[Some("1"), Some("2")]])
+            .one()
+            .unwrap();
         assert_eq!(row.value::<i32>(), Err(RowError::ColumnCount(2)));
-        assert_eq!(row.get::<i32>("n"), Err(RowError::AmbiguousColumn("n".to_owned())));
+        assert_eq!(
+            row.get::<i32>("n"),
+            Err(RowError::AmbiguousColumn("n".to_owned()))
+        );
     }
 }

@@ -93,7 +93,10 @@ mod tests {
     #[test]
     fn a_starting_server_has_written_only_the_first_lines() {
         let file = LockFile::parse("4711\n/data\n1700000000\n5433\n").unwrap();
-        assert_eq!((file.port, file.socket_dir, file.status), (Some(5433), None, None));
+        assert_eq!(
+            (file.port, file.socket_dir, file.status),
+            (Some(5433), None, None)
+        );
     }
 
     #[test]

@@ -4,7 +4,7 @@ use super::{Client, POLL_INTERVAL, call_upgrade};
 use crate::failure::Failure;
 use crate::output::escape_control;
 use crate::session::{Intent, Session};
-use agent_core::cluster::UpgradePhase;
+use agent_core::cluster::{UpgradePhase, UpgradeRequest};
 use proto::upgrade::{DirectRequest, Status, StatusRequest, UpgradeState};
 use std::time::{Duration, Instant};
 
@@ -77,7 +77,9 @@ pub(super) async fn execute(
         status = status_with_retries(session).await?;
     }
     // During a finish with `--replace`, only an agent that has already moved to the new cluster reports no upgrade.
-    if let Some(finishing) = last_state.filter(|it| it.replace && request.order == "finish") {
+    if let Some(finishing) =
+        last_state.filter(|it| it.replace && request.order == UpgradeRequest::Finish.name())
+    {
         return Ok(UpgradeState {
             phase: "finished".to_owned(),
             phase_enum: proto::upgrade::Phase::Finished.into(),

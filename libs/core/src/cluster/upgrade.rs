@@ -92,6 +92,15 @@ pub enum UpgradeRequest {
     Resume,
 }
 
+wire_names!(UpgradeRequest {
+    Cutover => "cutover",
+    Rollback => "rollback",
+    Abort => "abort",
+    Finish => "finish",
+    Pause => "pause",
+    Resume => "resume",
+});
+
 /// A major upgrade that is in progress or has finished.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upgrade {
