@@ -97,8 +97,8 @@ struct State {
     runs: bool,
     tables: u64,
     ready: u64,
-    /// The publisher's connection string.
-    conninfo: String,
+    /// The publisher's connection string. `None` if the subscription names a foreign server instead.
+    conninfo: Option<String>,
     slot: Option<String>,
 }
 
@@ -366,7 +366,7 @@ fn print_table(subscriptions: Vec<Subscription>) -> Result<(), Failure> {
 /// Queries the publisher for the lag of the subscription's slot, in bytes. After any failure, the lag is unknown.
 async fn publisher_lag(subscription: &State) -> Option<u64> {
     let slot = subscription.slot.as_deref()?;
-    let publisher = Server::parse(&subscription.conninfo)
+    let publisher = Server::parse(subscription.conninfo.as_deref()?)
         .ok()?
         .connect(None)
         .await
