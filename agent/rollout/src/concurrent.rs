@@ -13,11 +13,12 @@ use super::job::{Job, StepFailure};
 use super::ledger;
 use super::lock_monitor;
 use super::lock_queue::LockQueue;
-use super::sql::{Db, field};
+use super::sql::Db;
 use super::step_state::{self, IndexState, index_state};
 use agent_core::cluster::{RolloutStep, StepClass, StepReport};
 use agent_core::rollout::{SqlErrorClass, classify_sqlstate};
 use agent_ports::SqlError;
+use pg_client::{Row, RowError};
 use std::time::{Duration, Instant};
 
 /// How often to report a statement's progress and check for cancellation.
@@ -56,62 +57,72 @@ pub(super) async fn execute(
     let queue = LockQueue::new(job, agent, &worker, step).await?;
     loop {
         job.ensure_not_aborted()?;
-        match remaining_work(&worker, step).await? {
+        let sql = match remaining_work(&worker, step).await? {
+            RemainingWork::Run(sql) => sql,
+            RemainingWork::Remove(invalid_indexes) => {
+                drop_indexes(job, &worker, agent, &invalid_indexes).await?;
+                continue;
+            }
             RemainingWork::Nothing(note) => {
                 // The note applies only if this attempt has run no statement.
                 report.note = if report.tries == 0 { note } else { String::new() };
                 break;
             }
-            RemainingWork::Remove(invalid_indexes) => {
-                drop_indexes(job, &worker, agent, &invalid_indexes).await?;
-                continue;
+        };
+        // A step that would block other sessions waits for a good moment, and runs with a lock timeout.
+        if !step.may_wait_for_locks {
+            let timeout = queue.wait_for_turn(report.tries).await?;
+            worker.rows(&format!("SET lock_timeout = {timeout}")).await?;
+        }
+        report.tries += 1;
+        let tries = report.tries;
+        job.update_status(|status| {
+            status.activity = "running";
+            status.tries = tries;
+        });
+        let (stall_ms, result) = run_monitored(job, &worker, agent, &sql).await;
+        report.stall_ms = report.stall_ms.max(stall_ms);
+        let error = match result {
+            // The progress of these classes cannot be detected, so they are done once the statement succeeds.
+            Ok(()) if matches!(step.class, StepClass::Outside | StepClass::Reindex { .. }) => break,
+            // For the other classes, the next iteration confirms the result in the catalogs.
+            Ok(()) => continue,
+            Err(Interruption::Canceled) => return Err(StepFailure::Canceled),
+            Err(Interruption::Error(error)) => error,
+        };
+        match classify_sqlstate(error.code.as_deref()) {
+            // The lock was not granted in time, so pause and retry.
+            SqlErrorClass::LockUnavailable if !step.may_wait_for_locks => {
+                queue.back_off(tries, &error.message).await?;
             }
-            RemainingWork::Run(sql) => {
-                // A step that would block other sessions waits for a good moment, and runs with a lock timeout.
-                if !step.may_wait_for_locks {
-                    let timeout = queue.wait_for_turn(report.tries).await?;
-                    worker.rows(&format!("SET lock_timeout = {timeout}")).await?;
-                }
-                report.tries += 1;
-                let tries = report.tries;
-                job.update_status(|status| {
-                    status.activity = "running";
-                    status.tries = tries;
-                });
-                let (stall_ms, result) = run_monitored(job, &worker, agent, &sql).await;
-                report.stall_ms = report.stall_ms.max(stall_ms);
-                match result {
-                    // The progress of these classes cannot be detected, so they are done once the statement succeeds.
-                    Ok(()) if matches!(step.class, StepClass::Outside | StepClass::Reindex { .. }) => break,
-                    // For the other classes, the next iteration confirms the result in the catalogs.
-                    Ok(()) => {}
-                    Err(Interruption::Canceled) => return Err(StepFailure::Canceled),
-                    Err(Interruption::Error(error)) => match classify_sqlstate(error.code.as_deref()) {
-                        // The lock was not granted in time, so pause and retry.
-                        SqlErrorClass::LockUnavailable if !step.may_wait_for_locks => {
-                            queue.back_off(report.tries, &error.message).await?;
-                        }
-                        // Without a lock timeout, this is a deadlock. Retry a few times.
-                        SqlErrorClass::LockUnavailable if report.tries < MAX_DEADLOCK_ATTEMPTS => {}
-                        SqlErrorClass::ConnectionLost => return Err(error.into()),
-                        // A permanent error, or too many deadlocks, fails the step.
-                        _ => {
-                            // Do not keep invalid indexes while the rollout waits for an operator.
-                            drop_leftover_indexes(job, &worker, agent, step).await?;
-                            // If the step had no effect, remove the record that it has started.
-                            if partial_effect(&worker, step).await?.is_none() {
-                                worker.rows(&ledger::delete_sql(job, number)).await?;
-                            }
-                            return Err(StepFailure::Rejected(error.message));
-                        }
-                    },
-                }
+            // Without a lock timeout, this is a deadlock. Retry a few times.
+            SqlErrorClass::LockUnavailable if tries < MAX_DEADLOCK_ATTEMPTS => {}
+            SqlErrorClass::ConnectionLost => return Err(error.into()),
+            SqlErrorClass::LockUnavailable | SqlErrorClass::Permanent => {
+                clean_up_rejected_step(job, number, step, &worker, agent).await?;
+                return Err(StepFailure::Rejected(error.message));
             }
         }
     }
     worker.rows(&ledger::mark_complete_sql(job, number)).await?;
     report.took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     Ok(report)
+}
+
+/// Leaves no invalid index while the rollout waits for an operator. If the step had no effect, also removes the record
+/// that it has started.
+async fn clean_up_rejected_step(
+    job: &Job,
+    number: u32,
+    step: &RolloutStep,
+    worker: &Db,
+    agent: &Db,
+) -> Result<(), StepFailure> {
+    drop_leftover_indexes(job, worker, agent, step).await?;
+    if partial_effect(worker, step).await?.is_none() {
+        worker.rows(&ledger::delete_sql(job, number)).await?;
+    }
+    Ok(())
 }
 
 /// The next action that a step needs.
@@ -326,28 +337,35 @@ async fn run_monitored(job: &Job, worker: &Db, agent: &Db, sql: &str) -> (u64, R
     (stall_ms, result)
 }
 
+/// Shows the progress of an index build in the status. It is only informational, so errors are ignored.
 async fn report_progress(job: &Job, agent: &Db, pid: i32) {
     let sql = format!(
-        "SELECT p.phase, p.lockers_done || '/' || p.lockers_total, p.blocks_done, p.blocks_total, \
-         coalesce((SELECT a.application_name || ' (pid ' || a.pid || ', transaction of ' || \
+        "SELECT p.phase, p.lockers_done, p.lockers_total, p.blocks_done, p.blocks_total, \
+         (SELECT a.application_name || ' (pid ' || a.pid || ', transaction of ' || \
          round(extract(epoch FROM clock_timestamp() - a.xact_start)) || ' s)' FROM pg_stat_activity a \
-         WHERE a.pid = p.current_locker_pid), '') FROM pg_stat_progress_create_index p WHERE p.pid = {pid}"
+         WHERE a.pid = p.current_locker_pid) AS awaited_session \
+         FROM pg_stat_progress_create_index p WHERE p.pid = {pid}"
     );
-    // Progress is only informational, so errors are ignored.
-    let Ok(rows) = agent.rows(&sql).await else { return };
-    let Some(row) = rows.first() else { return };
-    // The fields are: 0 the phase, 1 the transactions waited for, 2 the blocks done, 3 all blocks, and 4 the session
-    // that is being waited for.
-    let mut detail = field(row, 0).to_owned();
-    if field(row, 3) != "0" {
-        detail.push_str(&format!(", {} of {} blocks", field(row, 2), field(row, 3)));
+    if let Ok(Some(row)) = agent.optional_row(&sql).await
+        && let Ok(detail) = describe_progress(&row)
+    {
+        job.update_status(|status| status.detail = detail);
     }
-    if !field(row, 4).is_empty() {
+}
+
+fn describe_progress(row: &Row) -> Result<String, RowError> {
+    let mut detail: String = row.get("phase")?;
+    let blocks_total: u64 = row.get("blocks_total")?;
+    if blocks_total > 0 {
+        let blocks_done: u64 = row.get("blocks_done")?;
+        detail.push_str(&format!(", {blocks_done} of {blocks_total} blocks"));
+    }
+    if let Some(session) = row.get::<Option<String>>("awaited_session")? {
+        let lockers_done: u64 = row.get("lockers_done")?;
+        let lockers_total: u64 = row.get("lockers_total")?;
         detail.push_str(&format!(
-            ", {} transactions, currently waiting for {}",
-            field(row, 1),
-            field(row, 4)
+            ", {lockers_done}/{lockers_total} transactions, currently waiting for {session}"
         ));
     }
-    job.update_status(|status| status.detail = detail);
+    Ok(detail)
 }

@@ -1,11 +1,13 @@
 //! The primary's part of a comparison: takes the snapshots, and reads tables until the time budget is used up.
 
-use super::server::{MAINTENANCE_DATABASE, Reader, Server, Session, column, first};
+use super::server::{Reader, Server, Session};
 use super::snapshot::Snapshot;
-use super::tables::{Blocks, Digest, Relation, SEQUENCES, TABLES, Table};
+use super::tables::{Blocks, Digest, Relation, SEQUENCES, SequenceValue, TABLES, Table};
 use super::{CompareError, role};
 use crate::Archive;
+use crate::local_server::MAINTENANCE_DATABASE;
 use agent_core::cluster::TablePosition;
+use pg_client::catalog::{DATABASES, Database};
 use pg_formats::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
@@ -86,12 +88,22 @@ pub(crate) enum Reading {
     },
 }
 
-type SequenceReading = (Relation, Result<(i128, i128), CompareError>);
+type SequenceReading = (Relation, Result<SequenceValue, CompareError>);
 
 /// A database in which a snapshot is about to be taken.
 struct Opened {
+    oid: u32,
+    name: String,
     session: Session,
     sequences: Vec<SequenceReading>,
+}
+
+/// A database whose snapshot is held. `S` is what has been read of each sequence.
+struct Held<S> {
+    oid: u32,
+    name: String,
+    reader: Reader,
+    sequences: Vec<S>,
 }
 
 /// Sends the readings for `request` until they end or the receiver is dropped.
@@ -134,87 +146,141 @@ impl Run<'_> {
         self.send(Reading::NotCompared { at, text }).await;
     }
 
+    async fn skip_database(&self, oid: u32, name: &str, why: &CompareError) {
+        self.skip(oid, 0, format!("database \"{name}\""), why).await;
+    }
+
+    /// Performs the primary's steps in the order that [the parent module](super) explains.
     async fn read_databases(&self) -> Result<(), CompareError> {
         let purpose = self.request.purpose;
         let control = self.server.connect(MAINTENANCE_DATABASE).await?;
-        if control.value("SELECT pg_is_in_recovery()::text").await? {
+        if control.value("SELECT pg_is_in_recovery()").await? {
             return Err(CompareError::PrimaryInRecovery);
         }
         if self.server.major >= role::SINCE_MAJOR {
             role::ensure(&control).await?;
         }
-        let (opened, mut next) = self.open_databases(&control).await?;
+        let (opened, next) = self.open_databases(&control).await?;
         if purpose == Purpose::Sequences {
-            for (relation, before) in opened.into_iter().flat_map(|(_, _, it)| it.sequences) {
-                if let Ok((before, last_value)) = before {
-                    self.send(Reading::Sequence {
-                        relation,
-                        before,
-                        after: None,
-                        last_value: Some(last_value),
-                    })
-                    .await;
-                }
-            }
+            self.send_sequences(opened).await;
             self.send(Reading::Finished { next }).await;
             return Ok(());
         }
         let pin_database = opened
             .first()
-            .map_or(MAINTENANCE_DATABASE, |(_, name, _)| name.as_str());
+            .map_or(MAINTENANCE_DATABASE, |first| first.name.as_str());
         let pin_session = self.server.connect(pin_database).await?;
         let pin = open_pin(&pin_session, &control).await?;
-        let mut readers = Vec::new();
-        for (oid, name, Opened { session, sequences }) in opened {
-            match session.into_reader(self.server).await {
-                Ok(reader) => readers.push((oid, name, reader, sequences)),
-                Err(why) => self.skip(oid, 0, format!("database \"{name}\""), &why).await,
-            }
-        }
-        let running = "SELECT backend_xid FROM pg_stat_activity WHERE backend_xid IS NOT NULL";
-        let running = control.query(running).await?;
-        let running: Vec<u32> = running
-            .iter()
-            .map(|row| column(row, 0))
-            .collect::<Result<_, _>>()?;
-        for (_, _, reader, _) in &mut readers {
-            reader.snapshot.add_running(&running);
-        }
+        let held = self.take_snapshots(opened, &control).await?;
         let mut position = mark_position(&control, pin).await?;
         // A restored backup stops at P, so it needs the pin no longer.
         let _pin_session = (purpose == Purpose::Standby).then_some(pin_session);
         let mut databases = Vec::new();
-        for (oid, name, reader, sequences) in readers {
-            let mut readings = Vec::new();
-            for (relation, before) in sequences {
-                let after = match purpose {
-                    Purpose::Drill => logged_value(reader.query(&relation.logged_value_query()).await)
-                        .map(|(value, _)| Some(value)),
-                    Purpose::Standby | Purpose::Sequences => Ok(None),
-                };
-                match (before, after) {
-                    (Ok((before, last_value)), Ok(after)) => readings.push(Reading::Sequence {
-                        last_value: Some(last_value),
-                        relation,
-                        before,
-                        after,
-                    }),
-                    (Err(why), _) | (_, Err(why)) => {
-                        self.skip(oid, relation.oid, relation.describe("sequence", &name), &why)
-                            .await;
-                    }
-                }
-            }
-            databases.push((oid, name, reader, readings));
+        for database in held {
+            databases.push(self.complete_sequences(database).await);
         }
         if purpose == Purpose::Drill {
             // In an empty segment, this returns the start of that segment.
             position.end = position.end.min(control.value("SELECT pg_switch_wal()").await?);
         }
         self.send(Reading::Position(position)).await;
+        self.read_within_budget(databases, pin, next).await;
+        Ok(())
+    }
+
+    /// Sends the sequences that could be read, without a snapshot.
+    async fn send_sequences(&self, opened: Vec<Opened>) {
+        for database in opened {
+            for (relation, value) in database.sequences {
+                if let Ok(value) = value {
+                    self.send(sequence_reading(relation, value, None)).await;
+                }
+            }
+        }
+    }
+
+    async fn take_snapshots(
+        &self,
+        opened: Vec<Opened>,
+        control: &Session,
+    ) -> Result<Vec<Held<SequenceReading>>, CompareError> {
+        let mut held = Vec::new();
+        for Opened {
+            oid,
+            name,
+            session,
+            sequences,
+        } in opened
+        {
+            match session.into_reader(self.server).await {
+                Ok(reader) => held.push(Held {
+                    oid,
+                    name,
+                    reader,
+                    sequences,
+                }),
+                Err(why) => self.skip_database(oid, &name, &why).await,
+            }
+        }
+        let running = "SELECT backend_xid FROM pg_stat_activity WHERE backend_xid IS NOT NULL";
+        let running: Vec<u32> = control.query(running).await?.values()?;
+        for database in &mut held {
+            database.reader.snapshot.add_running(&running);
+        }
+        Ok(held)
+    }
+
+    /// Adds the value that each sequence has after P, for a drill. Skips the sequences that could not be read.
+    async fn complete_sequences(&self, database: Held<SequenceReading>) -> Held<Reading> {
+        let Held {
+            oid,
+            name,
+            reader,
+            sequences,
+        } = database;
+        let mut readings = Vec::new();
+        for (relation, before) in sequences {
+            let after = match self.request.purpose {
+                Purpose::Drill => {
+                    let rows = reader.query(&relation.logged_value_query()).await;
+                    rows.and_then(SequenceValue::from_rows)
+                        .map(|value| Some(value.logged))
+                }
+                Purpose::Standby | Purpose::Sequences => Ok(None),
+            };
+            match (before, after) {
+                (Ok(before), Ok(after)) => readings.push(sequence_reading(relation, before, after)),
+                (Err(why), _) | (_, Err(why)) => {
+                    self.skip(oid, relation.oid, relation.describe("sequence", &name), &why)
+                        .await;
+                }
+            }
+        }
+        Held {
+            oid,
+            name,
+            reader,
+            sequences: readings,
+        }
+    }
+
+    /// Reads the tables, and sends the last message. `next` is the position after `databases`. For a standby, the
+    /// snapshot is then kept until the grace period ends.
+    async fn read_within_budget(
+        &self,
+        databases: Vec<Held<Reading>>,
+        pin: u32,
+        mut next: Option<TablePosition>,
+    ) {
         let deadline = Instant::now() + self.request.budget;
         let mut kept = None;
-        for (index, (oid, name, reader, sequences)) in databases.into_iter().enumerate() {
+        for (index, database) in databases.into_iter().enumerate() {
+            let Held {
+                oid,
+                name,
+                reader,
+                sequences,
+            } = database;
             if index > 0 && Instant::now() >= deadline {
                 next = Some(start_of(oid));
                 break;
@@ -222,66 +288,74 @@ impl Run<'_> {
             let stopped_at = self
                 .read_database(oid, &name, &reader, pin, sequences, deadline)
                 .await;
-            kept = (purpose == Purpose::Standby).then_some(reader);
+            kept = (self.request.purpose == Purpose::Standby).then_some(reader);
             match stopped_at {
                 Ok(None) => {}
                 Ok(at @ Some(_)) => {
                     next = at;
                     break;
                 }
-                Err(why) => self.skip(oid, 0, format!("database \"{name}\""), &why).await,
+                Err(why) => self.skip_database(oid, &name, &why).await,
             }
         }
         self.send(Reading::Finished { next }).await;
         if kept.is_some() {
             tokio::time::sleep_until((deadline + STANDBY_GRACE).into()).await;
         }
-        Ok(())
     }
 
     /// Connects to the databases of this run, and reads their sequences. Also returns the start of the next database.
     async fn open_databases(
         &self,
         control: &Session,
-    ) -> Result<(Vec<(u32, String, Opened)>, Option<TablePosition>), CompareError> {
+    ) -> Result<(Vec<Opened>, Option<TablePosition>), CompareError> {
         let share = "SELECT greatest(1, (current_setting('max_connections')::int - count(*)) / 4) \
                      FROM pg_stat_activity WHERE backend_type = 'client backend'";
         let limit = match self.request.purpose {
             Purpose::Drill => MAX_DATABASES.min(control.value(share).await?),
             Purpose::Standby | Purpose::Sequences => 1,
         };
-        let databases = format!(
-            "SELECT oid, datname, datallowconn::text FROM pg_database \
-             WHERE oid >= {} AND (datallowconn OR datname <> 'template0') ORDER BY oid",
-            self.request.from.database
-        );
+        let mut databases = control.query(DATABASES).await?.read(Database::from_row)?;
+        databases.retain(|it| it.oid >= self.request.from.database);
+        databases.retain(|it| it.allows_connections || it.name != "template0");
         let mut opened = Vec::new();
-        for row in control.query(&databases).await? {
-            let (oid, name): (u32, String) = (column(&row, 0)?, column(&row, 1)?);
+        for Database {
+            oid,
+            name,
+            allows_connections,
+            ..
+        } in databases
+        {
             if opened.len() == limit {
                 return Ok((opened, Some(start_of(oid))));
             }
-            let result = if column(&row, 2)? {
-                self.open(&name).await
+            let result = if allows_connections {
+                self.open(oid, &name).await
             } else {
                 Err(CompareError::NoConnections)
             };
             match result {
-                Ok(database) => opened.push((oid, name, database)),
-                Err(why) => self.skip(oid, 0, format!("database \"{name}\""), &why).await,
+                Ok(database) => opened.push(database),
+                Err(why) => self.skip_database(oid, &name, &why).await,
             }
         }
         Ok((opened, None))
     }
 
-    async fn open(&self, database: &str) -> Result<Opened, CompareError> {
-        let session = self.server.connect_to_read(database).await?;
+    async fn open(&self, oid: u32, name: &str) -> Result<Opened, CompareError> {
+        let session = self.server.connect_to_read(name).await?;
         let mut sequences = Vec::new();
-        for relation in Relation::list(&session.query(SEQUENCES).await?)? {
-            let value = logged_value(session.query(&relation.logged_value_query()).await);
-            sequences.push((relation, value));
+        let relations = session.query(SEQUENCES).await?.read(Relation::from_row)?;
+        for relation in relations {
+            let rows = session.query(&relation.logged_value_query()).await;
+            sequences.push((relation, rows.and_then(SequenceValue::from_rows)));
         }
-        Ok(Opened { session, sequences })
+        Ok(Opened {
+            oid,
+            name: name.to_owned(),
+            session,
+            sequences,
+        })
     }
 
     /// Reads at least one range. Returns where to continue, unless the database was read to its end.
@@ -296,7 +370,7 @@ impl Run<'_> {
     ) -> Result<Option<TablePosition>, CompareError> {
         let from = self.request.from.max(start_of(database));
         // This query also proves that the snapshot was still held after P.
-        let mut relations = Relation::list(&reader.query(TABLES).await?)?;
+        let mut relations = reader.query(TABLES).await?.read(Relation::from_row)?;
         relations.retain(|relation| relation.oid >= from.table);
         self.send(Reading::Database {
             oid: database,
@@ -369,6 +443,15 @@ impl Run<'_> {
     }
 }
 
+fn sequence_reading(relation: Relation, before: SequenceValue, after: Option<i128>) -> Reading {
+    Reading::Sequence {
+        relation,
+        before: before.logged,
+        after,
+        last_value: Some(before.last_value),
+    }
+}
+
 fn start_of(database: u32) -> TablePosition {
     TablePosition {
         database,
@@ -376,43 +459,31 @@ fn start_of(database: u32) -> TablePosition {
     }
 }
 
-/// Parses the result of [`Relation::logged_value_query`], which is empty if the sequence was replaced or restarted.
-pub(super) fn logged_value(
-    result: Result<pg_client::Rows, CompareError>,
-) -> Result<(i128, i128), CompareError> {
-    match result? {
-        rows if rows.is_empty() => Err(CompareError::Redefined),
-        rows => Ok((first(&rows, 0)?, first(&rows, 1)?)),
-    }
-}
-
 /// Opens the pin, and returns its transaction ID.
 async fn open_pin(session: &Session, control: &Session) -> Result<u32, CompareError> {
-    let begin =
-        "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_current_xact_id(), pg_current_xact_id()::xid";
-    let pin = session.query(begin).await?;
+    let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; \
+                 SELECT pg_current_xact_id() AS full_xid, pg_current_xact_id()::xid AS xid";
+    let pin = session.query(begin).await?.one()?;
     // A snapshot lists the pin only after a later transaction has ended.
     control.query("SELECT pg_current_xact_id()").await?;
-    let is_oldest = format!(
-        "SELECT (pg_snapshot_xmin(pg_current_snapshot()) >= '{}')::text",
-        first::<u64>(&pin, 0)?
-    );
+    let full_xid: u64 = pin.get("full_xid")?;
+    let is_oldest = format!("SELECT pg_snapshot_xmin(pg_current_snapshot()) >= '{full_xid}'");
     let begun = Instant::now();
     while !control.value::<bool>(&is_oldest).await? && begun.elapsed() < SETTLE_TIMEOUT {
         tokio::time::sleep(SETTLE_INTERVAL).await;
     }
-    first(&pin, 1)
+    Ok(pin.get("xid")?)
 }
 
 /// Returns P. The query's own commit record follows it, so a recovery can stop there before the pin ends.
 async fn mark_position(control: &Session, pin: u32) -> Result<Position, CompareError> {
-    let mark = "SELECT lsn, ('x' || left(pg_walfile_name(lsn), 8))::bit(32)::bigint, pg_current_xact_id() \
-                FROM pg_current_wal_insert_lsn() AS lsn";
-    let rows = control.query(mark).await?;
+    let mark = "SELECT lsn, ('x' || left(pg_walfile_name(lsn), 8))::bit(32)::bigint AS timeline, \
+                pg_current_xact_id() AS xid FROM pg_current_wal_insert_lsn() AS lsn";
+    let row = control.query(mark).await?.one()?;
     Ok(Position {
-        lsn: first(&rows, 0)?,
+        lsn: row.get("lsn")?,
         end: control.value("SELECT pg_current_wal_insert_lsn()").await?,
-        timeline: TimelineId(first(&rows, 1)?),
+        timeline: row.get("timeline")?,
         pin,
     })
 }

@@ -2,9 +2,9 @@
 //!
 //! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
-use crate::dump::client::{client_command, pg_dump_command};
+use crate::dump::catalog::Catalog;
+use crate::dump::client::{collect_messages, globals_command, pg_dump_command};
 use crate::dump::error::DumpError;
-use crate::program::run_to_completion;
 use crate::{Archive, dump::directory_dump};
 use agent_ports::wall_time::now_ms;
 use proto::archive::{DumpEntry, DumpProgress};
@@ -22,35 +22,55 @@ const SCHEDULED_ID_PREFIX: &str = "dump-";
 /// An unfinished dump counts as abandoned if it has not been written to for this long.
 const ABANDONED_MS: i64 = 2 * 86_400_000;
 
-/// What to dump. `databases`, `globals` and `all` combine as follows:
-///
-/// * If databases are named, those are dumped, and the global objects too if `globals` is set.
-/// * If none is named and only `globals` is set, only the global objects are dumped.
-/// * Otherwise all databases that allow connections, except templates, and the global objects are dumped.
+/// What to dump.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum DumpSelection {
+    /// The valid databases that allow connections, except templates, and the global objects, such as roles.
+    Everything,
+    Only {
+        databases: Vec<String>,
+        globals: bool,
+    },
+}
+
+impl DumpSelection {
+    /// A request that selects nothing stands for everything.
+    pub(crate) fn requested(databases: Vec<String>, globals: bool) -> DumpSelection {
+        if databases.is_empty() && !globals {
+            DumpSelection::Everything
+        } else {
+            DumpSelection::Only { databases, globals }
+        }
+    }
+
+    /// Returns whether this includes the comma-separated `names`. An empty list stands for all databases.
+    fn covers(&self, names: &str) -> bool {
+        match self {
+            DumpSelection::Everything => true,
+            DumpSelection::Only { databases, .. } => {
+                names.split(',').all(|name| databases.iter().any(|it| it == name))
+            }
+        }
+    }
+
+    /// Returns the `database` of each dump, in order. As in [`Dump`], it is empty for the global objects.
+    async fn databases(&self, catalog: &Catalog) -> Result<Vec<String>, DumpError> {
+        let (mut databases, globals) = match self {
+            DumpSelection::Everything => (catalog.ordinary_names().await?, true),
+            DumpSelection::Only { databases, globals } => (databases.clone(), *globals),
+        };
+        databases.extend(globals.then(String::new));
+        Ok(databases)
+    }
+}
+
 pub(crate) struct DumpOptions {
     pub id: String,
-    /// The names of the databases to dump.
-    pub databases: Vec<String>,
-    /// Requests the global objects, such as roles.
-    pub globals: bool,
-    /// Requests all databases. Ignored if any database is named.
-    pub all: bool,
+    pub selection: DumpSelection,
     /// When the dumps may be deleted, in Unix milliseconds.
     pub keep_until_ms: Option<i64>,
     /// The number of parallel connections per database, from 1 to 16.
     pub jobs: u32,
-}
-
-impl DumpOptions {
-    /// Returns whether this dumps the comma-separated `databases`. An empty list stands for all.
-    fn covers(&self, databases: &str) -> bool {
-        match self.databases.is_empty() {
-            true => self.all || !self.globals,
-            false => databases
-                .split(',')
-                .all(|name| self.databases.iter().any(|it| it == name)),
-        }
-    }
 }
 
 /// Takes the dumps, and streams the progress and the result to a client.
@@ -62,7 +82,11 @@ pub(crate) async fn run(
 ) {
     let mut finished_dumps = Vec::new();
     let outcome = dump_all(archive, &options, &sender, &mut finished_dumps).await;
-    if outcome.is_ok() && options.covers(&consensus.state().settings.dump_databases) {
+    if outcome.is_ok()
+        && options
+            .selection
+            .covers(&consensus.state().settings.dump_databases)
+    {
         crate::scheduled_jobs::supersede_failure(consensus, agent_core::cluster::JobKind::Dump).await;
     }
     let last = DumpProgress {
@@ -87,9 +111,7 @@ pub(crate) async fn run_scheduled(
 ) -> Result<String, DumpError> {
     let options = DumpOptions {
         id,
-        all: databases.is_empty(),
-        globals: databases.is_empty(),
-        databases,
+        selection: DumpSelection::requested(databases, false),
         keep_until_ms: None,
         jobs,
     };
@@ -128,7 +150,7 @@ async fn expire_scheduled(archive: &Archive, keep: usize) -> Result<u64, DumpErr
     Ok(deleted)
 }
 
-/// Takes the selected dumps and appends each to `done`, so that the caller has the finished ones even after an error.
+/// Takes the selected dumps and appends each to `finished_dumps`, which the caller also needs after an error.
 async fn dump_all(
     archive: &Arc<Archive>,
     options: &DumpOptions,
@@ -138,14 +160,9 @@ async fn dump_all(
     let facts = archive.source.facts().await?;
     let (incarnation, repositories) = archive.all_repositories().await?;
     archive.repository_set.check_shared()?;
-    let mut databases = options.databases.clone();
-    if options.databases.is_empty() && (options.all || !options.globals) {
-        databases = all_databases(archive).await?;
-    }
-    let globals = options.globals || options.databases.is_empty();
-    // An empty name stands for the global objects.
-    let all = databases.into_iter().chain(globals.then(String::new));
-    for database in all {
+    let catalog = Catalog::of_node(archive, facts.server_version)?;
+    let databases = options.selection.databases(&catalog).await?;
+    for database in databases {
         let label = if database.is_empty() { "globals" } else { &database };
         // The ID is part of object keys, so replace any special characters in the database name.
         let sanitized: String = label
@@ -160,7 +177,7 @@ async fn dump_all(
             keep_until_ms: options.keep_until_ms,
             lc_monetary: match database.is_empty() {
                 true => None,
-                false => super::client::show(archive, &database, "lc_monetary").await?,
+                false => catalog.lc_monetary(&database).await?,
             },
             ..Dump::new(
                 &format!("{}-{sanitized}-{}", options.id, finished_dumps.len()),
@@ -182,6 +199,7 @@ async fn dump_all(
         let dump = if options.jobs > 1 && !database.is_empty() {
             directory_dump::dump_in_parallel(
                 archive,
+                &catalog,
                 &repositories,
                 &incarnation,
                 metadata,
@@ -190,7 +208,15 @@ async fn dump_all(
             )
             .await
         } else {
-            dump_one(archive, &repositories, &incarnation, metadata, report_bytes).await
+            dump_one(
+                archive,
+                &catalog,
+                &repositories,
+                &incarnation,
+                metadata,
+                report_bytes,
+            )
+            .await
         };
         let dump = dump.map_err(|error| DumpError::Database {
             label: label.to_owned(),
@@ -210,17 +236,16 @@ async fn dump_all(
 /// Streams one dump into the repositories. An empty `metadata.database` selects the global objects.
 async fn dump_one(
     archive: &Archive,
+    catalog: &Catalog,
     repositories: &[Repository],
     incarnation: &IncarnationKey,
     metadata: Dump,
     progress: impl Fn(u64),
 ) -> Result<Dump, DumpError> {
     let mut command = if metadata.database.is_empty() {
-        let mut command = client_command(archive, "pg_dumpall");
-        command.arg("--globals-only");
-        command
+        globals_command(archive, catalog).await?
     } else {
-        let mut command = pg_dump_command(archive, &metadata.database).await?;
+        let mut command = pg_dump_command(archive, catalog, &metadata.database).await?;
         command.arg("--format=custom");
         command
     };
@@ -231,15 +256,10 @@ async fn dump_one(
     let mut child = tokio::process::Command::from(command)
         .kill_on_drop(true)
         .spawn()?;
-    let (Some(mut output), Some(mut stderr_pipe)) = (child.stdout.take(), child.stderr.take()) else {
+    let (Some(mut output), Some(stderr_pipe)) = (child.stdout.take(), child.stderr.take()) else {
         return Err(DumpError::NoOutput);
     };
-    let stderr_text = tokio::spawn(async move {
-        let mut stderr_text = Vec::new();
-        // A read error only loses part of the error message.
-        let _ = stderr_pipe.read_to_end(&mut stderr_text).await;
-        String::from_utf8_lossy(&stderr_text).into_owned()
-    });
+    let stderr_text = collect_messages(stderr_pipe);
     let mut writer = DumpWriter::begin(repositories, incarnation, metadata).await?;
     let (mut buffer, mut bytes) = (vec![0; READ_BYTES], 0);
     loop {
@@ -259,14 +279,18 @@ async fn dump_one(
     Ok(writer.finish(now_ms()).await?)
 }
 
-async fn all_databases(archive: &Archive) -> Result<Vec<String>, DumpError> {
-    let mut command = client_command(archive, "psql");
-    command.args(["-AtX", "--dbname=postgres", "-c"]);
-    command.arg("SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1");
-    // The result is `None` if `psql` is missing, and otherwise whether it succeeded, with its output.
-    match run_to_completion(command).await? {
-        Some((true, output)) => Ok(output.lines().map(str::to_owned).collect()),
-        Some((false, output)) => Err(DumpError::Psql { output }),
-        None => Err(DumpError::NoPsqlForList),
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_dump_of_all_scheduled_databases_covers_the_schedule() {
+        let everything = DumpSelection::requested(Vec::new(), false);
+        assert_eq!(everything, DumpSelection::Everything);
+        assert!(everything.covers("") && everything.covers("shop"));
+        let globals = DumpSelection::requested(Vec::new(), true);
+        assert!(!globals.covers("") && !globals.covers("shop"));
+        let named = DumpSelection::requested(vec!["shop".to_owned(), "crm".to_owned()], false);
+        assert!(named.covers("crm,shop") && !named.covers("shop,wiki") && !named.covers(""));
     }
 }

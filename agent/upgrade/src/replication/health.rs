@@ -19,15 +19,23 @@ const LOG_TAIL: &str = "SELECT encode(pg_read_binary_file(file, greatest((pg_sta
 pub(super) const WORKER_ERRORS: &str = "s.apply_error_count \
     + coalesce(to_jsonb(s) ->> 'sync_table_error_count', to_jsonb(s) ->> 'sync_error_count')::bigint";
 
+/// The direction of replication.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Flow {
+    /// From the old cluster to the new one.
+    Forward,
+    /// From the new cluster to the old one, which allows a rollback after the cutover.
+    Reverse,
+}
+
 impl UpgradeExecutor<'_> {
     /// Records the upgrade's health, and returns an error while replication is failing. `from` is the publisher, and
-    /// `to` is the subscriber. `is_reverse` means that the old cluster is the subscriber, as it is after the cutover to
-    /// allow a rollback.
+    /// `to` is the subscriber.
     pub(crate) async fn report_health(
         &self,
         (from, to): (&Primary, &Primary),
         status: ReplicationStatus,
-        is_reverse: bool,
+        flow: Flow,
     ) -> Result<(), UpgradeError> {
         let failure = match status {
             ReplicationStatus::Current => None,
@@ -38,14 +46,14 @@ impl UpgradeExecutor<'_> {
         super::wal_senders::update_bypass(&publisher).await?;
         self.record_health(UpgradeHealth {
             lag_bytes: lag_bytes(&publisher).await?,
-            can_roll_back: is_reverse.then_some(error.is_none()),
+            can_roll_back: (flow == Flow::Reverse).then_some(error.is_none()),
             error,
         })
         .await;
         // Pause the upgrade if the same table keeps failing on its way to the new cluster.
         let table_error = failure
             .as_ref()
-            .filter(|it| matches!(it, UpgradeError::TableReplication { .. }) && !is_reverse);
+            .filter(|it| matches!(it, UpgradeError::TableReplication { .. }) && flow == Flow::Forward);
         if status == ReplicationStatus::Current {
             self.upgrades.persistent_error.clear();
         } else if let Some(error) = table_error {
@@ -96,7 +104,7 @@ impl UpgradeExecutor<'_> {
         if health.error.is_none()
             && before.is_some_and(|it| it.error.is_some() && it.error == self.upgrade.note)
         {
-            self.set_status("", false, None).await;
+            self.set_status("").await;
         }
         if let Err(error) = self.update(UpgradeUpdate::Health(health)).await {
             tracing::debug!(
@@ -112,17 +120,7 @@ async fn worker_failure_count(subscriber: &Session) -> Result<u64, UpgradeError>
     let sql = format!(
         "SELECT sum({WORKER_ERRORS}) FROM pg_stat_subscription_stats s WHERE subname = '{UPGRADE_OBJECT_NAME}'"
     );
-    let count = query_without_timeout(subscriber, &sql)
-        .await?
-        .into_iter()
-        .flatten()
-        .flatten()
-        .next();
-    count
-        .and_then(|count| count.parse().ok())
-        .ok_or(UpgradeError::UnexpectedRows(
-            "read the error counters of the subscriptions",
-        ))
+    Ok(query_without_timeout(subscriber, &sql).await?.value()?)
 }
 
 /// Returns how much WAL the slowest of the upgrade's slots has not confirmed, or `None` if no slot has a position.
@@ -133,14 +131,9 @@ async fn lag_bytes(publisher: &Session) -> Result<Option<u64>, UpgradeError> {
     );
     let bytes = query_without_timeout(publisher, &sql)
         .await?
-        .into_iter()
-        .flatten()
-        .flatten()
-        .next();
+        .optional_value::<u64>()?;
     // Round down to whole MiB, because every change of the value is a Raft entry.
-    Ok(bytes
-        .and_then(|it| it.parse::<u64>().ok())
-        .map(|bytes| bytes >> 20 << 20))
+    Ok(bytes.map(|bytes| bytes >> 20 << 20))
 }
 
 /// Returns the error that stops replication, if any.
@@ -168,20 +161,16 @@ async fn find_failure(
          JOIN pg_stat_activity a USING (pid) WHERE w.subid = s.oid AND w.relid IS {relid_test} \
          AND a.backend_start < now() - interval '2 s') LIMIT 1"
     );
-    let Some(database) = query_without_timeout(subscriber, &failing_database_sql)
-        .await?
-        .into_iter()
-        .flatten()
-        .flatten()
-        .next()
-    else {
+    let failing_database = query_without_timeout(subscriber, &failing_database_sql).await?;
+    let Some(database) = failing_database.optional_value::<String>()? else {
         return Ok(None);
     };
-    let log = query_without_timeout(subscriber, LOG_TAIL)
-        .await
-        .unwrap_or_default();
-    let log: String = log.into_iter().flatten().flatten().collect();
-    Ok(match last_worker_error(&log) {
+    // The log only adds the cause. The failure is reported even if the server has no log file, or cannot read it.
+    let log = match query_without_timeout(subscriber, LOG_TAIL).await {
+        Ok(rows) => rows.optional_value::<String>()?,
+        Err(_) => None,
+    };
+    Ok(match log.as_deref().and_then(last_worker_error) {
         Some((Some(table), detail)) => Some(UpgradeError::TableReplication { table, detail }),
         Some((None, detail)) => Some(UpgradeError::DatabaseReplication { database, detail }),
         // The counters also include old errors that have been resolved.

@@ -10,13 +10,13 @@
 
 pub(super) mod compare;
 pub(super) mod continuity;
-pub(super) mod database;
 pub(super) mod file_copy;
 pub(super) mod health;
 pub(super) mod marker;
 pub(super) mod persistent_error;
 pub(super) mod schema;
 pub(super) mod slot_copies;
+pub(super) mod slots;
 pub(super) mod transactions;
 pub(super) mod wal_marker;
 pub(super) mod wal_senders;
@@ -25,9 +25,8 @@ use super::error::UpgradeError;
 use super::new_cluster::node_file::FAILOVER_SLOTS_VERSION;
 use super::primary::{Primary, query_without_timeout};
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX, sql_literal};
-use database::Database;
-use pg_formats::Lsn;
-use schema::UPGRADE_SCHEMA;
+use pg_client::catalog::Database;
+use pg_client::{FromText, Row, RowError, Rows};
 use std::time::Duration;
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -64,33 +63,76 @@ pub(super) struct CopyProgress {
     pub errors: u64,
 }
 
+impl CopyProgress {
+    fn from_row(row: &Row) -> Result<CopyProgress, RowError> {
+        Ok(CopyProgress {
+            tables: row.get("tables")?,
+            ready: row.get("ready")?,
+            errors: row.get("errors")?,
+        })
+    }
+}
+
 pub(super) fn slot_name(database: &Database) -> String {
     format!("{UPGRADE_SLOT_PREFIX}{}", database.oid)
 }
 
-async fn execute_sql(session: &Session, action: &'static str, sql: &str) -> Result<(), UpgradeError> {
-    Ok(session.execute(action, sql, SQL_TIMEOUT).await?)
-}
-
-pub(super) async fn query_text(
+pub(super) async fn execute_sql(
     session: &Session,
     action: &'static str,
     sql: &str,
-) -> Result<Option<String>, UpgradeError> {
-    Ok(session.text(action, sql, SQL_TIMEOUT).await?)
+) -> Result<(), UpgradeError> {
+    Ok(session.execute(action, sql, SQL_TIMEOUT).await?)
 }
 
-/// Reads one `pg_subscription` column of this database's upgrade subscription. Returns `None` if there is no
-/// subscription.
-pub(super) async fn subscription_column(
+async fn query_rows(session: &Session, action: &'static str, sql: &str) -> Result<Rows, UpgradeError> {
+    Ok(session.rows(action, sql, SQL_TIMEOUT).await?)
+}
+
+pub(super) async fn has_rows(
     session: &Session,
-    column: &str,
-) -> Result<Option<String>, UpgradeError> {
-    let sql = format!(
-        "SELECT {column} FROM pg_subscription WHERE subname = '{UPGRADE_OBJECT_NAME}' \
+    action: &'static str,
+    sql: &str,
+) -> Result<bool, UpgradeError> {
+    Ok(!query_rows(session, action, sql).await?.is_empty())
+}
+
+/// See [`Session::value`].
+pub(super) async fn query_value<T: FromText>(
+    session: &Session,
+    action: &'static str,
+    sql: &str,
+) -> Result<T, UpgradeError> {
+    Ok(session.value::<T>(action, sql, SQL_TIMEOUT).await?)
+}
+
+/// See [`Session::optional_value`].
+pub(super) async fn query_optional<T: FromText>(
+    session: &Session,
+    action: &'static str,
+    sql: &str,
+) -> Result<Option<T>, UpgradeError> {
+    Ok(session.optional_value::<T>(action, sql, SQL_TIMEOUT).await?)
+}
+
+/// Returns a query for `expression` on the `pg_subscription` row of this database's upgrade subscription.
+fn subscription_query(expression: &str) -> String {
+    format!(
+        "SELECT {expression} FROM pg_subscription WHERE subname = '{UPGRADE_OBJECT_NAME}' \
          AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())"
-    );
-    query_text(session, "check the subscription", &sql).await
+    )
+}
+
+/// Runs [`subscription_query`]. Returns `None` if there is no subscription, or the value is NULL.
+async fn subscription_column<T: FromText>(
+    session: &Session,
+    expression: &str,
+) -> Result<Option<T>, UpgradeError> {
+    query_optional::<T>(session, "check the subscription", &subscription_query(expression)).await
+}
+
+async fn is_subscribed(session: &Session) -> Result<bool, UpgradeError> {
+    has_rows(session, "check the subscription", &subscription_query("1")).await
 }
 
 /// Selects the replicated tables: all logged tables that belong neither to an extension nor to pgctl.
@@ -103,14 +145,12 @@ const REPLICATED_TABLES: &str = "FROM pg_class c JOIN pg_namespace n ON n.oid = 
 /// Returns the replicated tables as a list for a statement, or `None` if there are none.
 async fn replicated_tables(session: &Session, action: &'static str) -> Result<Option<String>, UpgradeError> {
     let list = "string_agg(format('%I.%I', n.nspname, c.relname), ', ' ORDER BY c.oid)";
-    query_text(session, action, &format!("SELECT {list} {REPLICATED_TABLES}")).await
+    query_optional(session, action, &format!("SELECT {list} {REPLICATED_TABLES}")).await
 }
 
 async fn is_published(session: &Session) -> Result<bool, UpgradeError> {
     let sql = format!("SELECT 1 FROM pg_publication WHERE pubname = '{UPGRADE_OBJECT_NAME}'");
-    Ok(query_text(session, "check the publication", &sql)
-        .await?
-        .is_some())
+    has_rows(session, "check the publication", &sql).await
 }
 
 /// Returns the tables that exist on both clusters and should be replicated, but are not in the publication of `from`.
@@ -120,12 +160,14 @@ pub(super) async fn unpublished_tables(from: &Session, to: &Session) -> Result<V
         "{names} AND NOT EXISTS (SELECT FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid \
          WHERE r.prrelid = c.oid AND p.pubname = '{UPGRADE_OBJECT_NAME}')"
     );
-    let mut tables = query_without_timeout(from, &unpublished).await?;
+    let mut tables = query_without_timeout(from, &unpublished)
+        .await?
+        .values::<String>()?;
     if !tables.is_empty() {
-        let on_target = query_without_timeout(to, &names).await?;
+        let on_target = query_without_timeout(to, &names).await?.values::<String>()?;
         tables.retain(|table| on_target.contains(table));
     }
-    Ok(tables.into_iter().flatten().flatten().collect())
+    Ok(tables)
 }
 
 /// Creates the publication of all replicated tables, unless it exists.
@@ -160,81 +202,88 @@ pub(super) enum SubscriptionStart {
 impl ReplicationLink<'_> {
     /// Creates the subscription if necessary, and enables it.
     pub async fn subscribe(&self, start: SubscriptionStart) -> Result<(), UpgradeError> {
-        let copies_rows = start == SubscriptionStart::CopyRows;
-        let action = "subscribe to the other cluster";
-        let subscriber_session = self.to.open(&self.database.name).await?;
-        // An existing subscription needs at most to be enabled.
-        match subscription_column(&subscriber_session, "subenabled")
-            .await?
-            .as_deref()
-        {
-            Some("t") => return Ok(()),
-            Some(_) => return self.enable(&subscriber_session, start).await,
+        let to = self.to.open(&self.database.name).await?;
+        match subscription_column::<bool>(&to, "subenabled").await? {
+            Some(true) => return Ok(()),
+            Some(false) => return self.enable(&to, start).await,
             None => {}
         }
-        // Before the initial copy, remove what earlier attempts have left in both clusters.
-        if copies_rows {
-            let publisher_session = self.from.open(&self.database.name).await?;
-            // After an interrupted rollback, reverse replication would send the `TRUNCATE` below to the cluster that
-            // serves clients.
-            unsubscribe(&publisher_session).await?;
-            drop_slot(&subscriber_session, self.database).await?;
-            // An earlier attempt may have created the slot but not the subscription.
-            drop_slot(&publisher_session, self.database).await?;
-            // An earlier copy may have left rows. User tables have OIDs from 16384 on.
-            let has_rows_sql = "SELECT 1 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' AND pg_relation_size(oid) > 0 LIMIT 1";
-            if query_text(&subscriber_session, action, has_rows_sql)
-                .await?
-                .is_some()
-                && let Some(tables) = replicated_tables(&subscriber_session, action).await?
-            {
-                self.to
-                    .run_long(
-                        &subscriber_session,
-                        &format!("SET LOCAL session_replication_role = replica; TRUNCATE {tables}"),
-                    )
-                    .await?;
-            }
-            // Old rows may violate `NOT VALID` check constraints, so these are dropped until the copy is complete.
-            super::cutover::not_valid_constraints::remove(&subscriber_session).await?;
+        if start == SubscriptionStart::CopyRows {
+            self.prepare_for_initial_copy(&to).await?;
         }
         // At a cutover, the baseline was recorded before clients were switched.
         if start != SubscriptionStart::AtCutover {
-            continuity::record_baseline(&subscriber_session).await?;
+            continuity::record_baseline(&to).await?;
         }
-        let commit_settings = continuity::commit_options(&subscriber_session).await?;
-        // Without `failover = true`, the subscription would clear the slot's failover flag.
-        let is_failover_slot = start == SubscriptionStart::AtCutover
-            && supports_failover_slots(&subscriber_session).await?
-            && supports_failover_slots(&self.from.open(&self.database.name).await?).await?;
+        let sql = self.create_subscription_sql(&to, start).await?;
+        self.to.run_long(&to, &sql).await?;
+        // A subscription that copies no rows was created disabled, so that `enable` can set its start position first.
+        if start != SubscriptionStart::CopyRows {
+            self.enable(&to, start).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes what earlier attempts have left in both clusters, and the constraints that old rows may violate.
+    async fn prepare_for_initial_copy(&self, to: &Session) -> Result<(), UpgradeError> {
+        let action = "subscribe to the other cluster";
+        let from = self.from.open(&self.database.name).await?;
+        // After an interrupted rollback, reverse replication would send the `TRUNCATE` below to the cluster that serves
+        // clients.
+        unsubscribe(&from).await?;
+        slots::drop_slot(to, self.database).await?;
+        // An earlier attempt may have created the slot but not the subscription.
+        slots::drop_slot(&from, self.database).await?;
+        // An earlier copy may have left rows. User tables have OIDs from 16384 on.
+        let has_rows_sql = "SELECT 1 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' \
+                            AND pg_relation_size(oid) > 0 LIMIT 1";
+        if has_rows(to, action, has_rows_sql).await?
+            && let Some(tables) = replicated_tables(to, action).await?
+        {
+            let truncate = format!("SET LOCAL session_replication_role = replica; TRUNCATE {tables}");
+            self.to.run_long(to, &truncate).await?;
+        }
+        super::cutover::not_valid_constraints::remove(to).await
+    }
+
+    /// Returns the statements that create the subscription.
+    async fn create_subscription_sql(
+        &self,
+        to: &Session,
+        start: SubscriptionStart,
+    ) -> Result<String, UpgradeError> {
+        let copies_rows = start == SubscriptionStart::CopyRows;
+        let mut options = format!(
+            "slot_name = '{}', create_slot = {copies_rows}, copy_data = {copies_rows}, enabled = {copies_rows}, ",
+            slot_name(self.database)
+        );
+        options.push_str(continuity::commit_options(to).await?);
         // From version 16 on, workers act as each table's owner, and refuse a table whose row security policies
         // apply to that role. `run_as_owner` makes them act as the subscription's owner instead.
         let forces_policies_sql = "SELECT 1 FROM pg_class WHERE relforcerowsecurity AND relrowsecurity \
-                               AND current_setting('server_version_num')::int >= 160000 LIMIT 1";
-        let owner_option = query_text(&subscriber_session, action, forces_policies_sql)
-            .await?
-            .map_or("", |_| ", run_as_owner = true");
-        let mut sql = format!(
+                                   AND current_setting('server_version_num')::int >= 160000 LIMIT 1";
+        if has_rows(to, "subscribe to the other cluster", forces_policies_sql).await? {
+            options.push_str(", run_as_owner = true");
+        }
+        // Without `failover = true`, the subscription would clear the slot's failover flag.
+        if start == SubscriptionStart::AtCutover
+            && supports_failover_slots(to).await?
+            && supports_failover_slots(&self.from.open(&self.database.name).await?).await?
+        {
+            options.push_str(", failover = true");
+        }
+        let create = format!(
             "CREATE SUBSCRIPTION {UPGRADE_OBJECT_NAME} CONNECTION {} PUBLICATION {UPGRADE_OBJECT_NAME} \
-             WITH (slot_name = '{}', create_slot = {copies_rows}, copy_data = {copies_rows}, enabled = {copies_rows}, {commit_settings}{owner_option}{})",
-            sql_literal(&self.from.subscription_conninfo(&self.database.name)),
-            slot_name(self.database),
-            if is_failover_slot { ", failover = true" } else { "" },
+             WITH ({options})",
+            sql_literal(&self.from.subscription_conninfo(&self.database.name))
         );
+        if copies_rows || !self.from.supports_anchors {
+            return Ok(create);
+        }
         // Without tables to synchronize, the subscription is anchored from the start. `enable` provides a stream slot.
-        if !copies_rows && self.from.supports_anchors {
-            let slot = continuity::unused_stream_slot_name(self.database);
-            sql = format!(
-                "{sql}; {}",
-                self.assign_slot_sql(&subscriber_session, &slot).await?
-            );
-        }
-        self.to.run_long(&subscriber_session, &sql).await?;
-        // A subscription that copies no rows was created disabled, so that `enable` can set its start position first.
-        match copies_rows {
-            true => Ok(()),
-            false => self.enable(&subscriber_session, start).await,
-        }
+        let slot = continuity::unused_stream_slot_name(self.database);
+        let assign = self.assign_slot_sql(to, &slot).await?;
+        Ok(format!("{create}; {assign}"))
     }
 
     /// Enables an existing subscription.
@@ -253,7 +302,7 @@ impl ReplicationLink<'_> {
                      WHERE subname = '{UPGRADE_OBJECT_NAME}' AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()) \
                      AND pg_replication_origin_progress('pg_' || oid, false) IS NULL"
                 );
-                query_text(to, action, &advance_sql).await?;
+                execute_sql(to, action, &advance_sql).await?;
             }
         }
         // A gap is permanent, so the caller's own check finds it too.
@@ -284,20 +333,15 @@ impl ReplicationLink<'_> {
         );
         let has_arrived = marker.await.is_ok();
         // Fail if the publisher is down, because that is no evidence of a slow subscriber.
-        query_text(&from, "measure the replication lag", "SELECT 1").await?;
+        execute_sql(&from, "measure the replication lag", "SELECT 1").await?;
         Ok(has_arrived)
     }
 
     /// Returns whether the publisher's slot exists and has not lost WAL.
     pub async fn has_slot(&self) -> Result<bool, UpgradeError> {
         let from = self.from.open(&self.database.name).await?;
-        let sql = format!(
-            "SELECT 1 FROM pg_replication_slots WHERE slot_name = '{}' AND wal_status IS DISTINCT FROM 'lost'",
-            slot_name(self.database)
-        );
-        Ok(query_text(&from, "check the replication slot", &sql)
-            .await?
-            .is_some())
+        let slot = slots::find_slot(&from, &slot_name(self.database)).await?;
+        Ok(slot.is_some_and(|slot| !slot.is_lost()))
     }
 
     pub async fn copy_progress(&self) -> Result<CopyProgress, UpgradeError> {
@@ -310,27 +354,11 @@ impl ReplicationLink<'_> {
             health::WORKER_ERRORS
         );
         let sql = format!(
-            "SELECT count(*), count(*) FILTER (WHERE srsubstate = 'r'), ({errors}) FROM pg_subscription_rel"
+            "SELECT count(*) AS tables, count(*) FILTER (WHERE srsubstate = 'r') AS ready, ({errors}) AS errors \
+             FROM pg_subscription_rel"
         );
-        let rows = to
-            .rows("check the progress of the initial copy", &sql, SQL_TIMEOUT)
-            .await?;
-        let number_in_column = |column: usize| {
-            let text = rows.first()?.get(column)?.as_deref()?;
-            text.parse::<u64>().ok()
-        };
-        let (Some(tables), Some(ready), Some(errors)) =
-            (number_in_column(0), number_in_column(1), number_in_column(2))
-        else {
-            return Err(UpgradeError::UnexpectedRows(
-                "read the progress of the initial copy from the new cluster",
-            ));
-        };
-        Ok(CopyProgress {
-            tables,
-            ready,
-            errors,
-        })
+        let rows = query_rows(&to, "check the progress of the initial copy", &sql).await?;
+        Ok(CopyProgress::from_row(&rows.one()?)?)
     }
 }
 
@@ -340,8 +368,8 @@ impl ReplicationLink<'_> {
 /// to free their disk space.
 pub(super) async fn pause(to: &Session) -> Result<(), UpgradeError> {
     let action = "disable the subscription";
-    match subscription_column(to, "subenabled").await?.as_deref() {
-        Some("t") => {
+    match subscription_column::<bool>(to, "subenabled").await? {
+        Some(true) => {
             execute_sql(
                 to,
                 action,
@@ -349,20 +377,18 @@ pub(super) async fn pause(to: &Session) -> Result<(), UpgradeError> {
             )
             .await?
         }
-        Some(_) => {}
+        Some(false) => {}
         None => return Ok(()),
     }
     let terminate_sql = format!(
         "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_subscription WHERE subname = '{UPGRADE_OBJECT_NAME}' AND relid IS NOT NULL"
     );
-    query_text(to, action, &terminate_sql).await?;
+    execute_sql(to, action, &terminate_sql).await?;
     // The state `d` means that the table's data is being copied.
     let partial_tables_sql = "SELECT srrelid::regclass FROM pg_subscription_rel WHERE srsubstate = 'd' AND pg_relation_size(srrelid) > 0";
     for table in query_without_timeout(to, partial_tables_sql)
         .await?
-        .into_iter()
-        .flatten()
-        .flatten()
+        .values::<String>()?
     {
         query_without_timeout(to, &format!("VACUUM {table}")).await?;
     }
@@ -376,14 +402,13 @@ pub(super) async fn supports_failover_slots(session: &Session) -> Result<bool, U
         "SELECT current_setting('server_version_num')::int >= {}",
         FAILOVER_SLOTS_VERSION * 10_000
     );
-    let answer = query_text(session, "read the server version", &sql).await?;
-    Ok(answer.as_deref() == Some("t"))
+    query_value(session, "read the server version", &sql).await
 }
 
 /// Drops the subscription, if there is one. It is first detached from its slot, so that the publisher's slot is kept.
 pub(super) async fn unsubscribe(to: &Session) -> Result<(), UpgradeError> {
     let action = "drop the subscription";
-    if subscription_column(to, "subname").await?.is_none() {
+    if !is_subscribed(to).await? {
         return Ok(());
     }
     continuity::password_file::remove(to).await?;
@@ -395,111 +420,4 @@ pub(super) async fn unsubscribe(to: &Session) -> Result<(), UpgradeError> {
         execute_sql(to, action, &sql).await?;
     }
     Ok(())
-}
-
-/// Drops a database's anchor, its stream slots and any slots left by its initial copy, terminating their WAL senders.
-pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<(), UpgradeError> {
-    let action = "drop the upgrade's replication slot";
-    // The slots of table synchronization workers have names that end with the subscriber's system identifier. The view
-    // `other_side` provides it, if it exists here.
-    let find_other_side_sql = format!("SELECT to_regclass('{UPGRADE_SCHEMA}.other_side')");
-    let or_table_sync_slots = match query_text(session, action, &find_other_side_sql).await? {
-        Some(_) => format!(
-            "OR database = current_database() \
-             AND slot_name ~ ('^pg_[0-9]+_sync_[0-9]+_' || (SELECT system_id FROM {UPGRADE_SCHEMA}.other_side) || '$')"
-        ),
-        None => String::new(),
-    };
-    let (anchor, stream_slots) = (slot_name(database), continuity::stream_slots(database));
-    let condition = format!("slot_name = '{anchor}' OR {stream_slots} {or_table_sync_slots}");
-    drop_slots_where(session, database, &condition).await
-}
-
-async fn drop_slots_where(
-    session: &Session,
-    database: &Database,
-    condition: &str,
-) -> Result<(), UpgradeError> {
-    let action = "drop the upgrade's replication slot";
-    let terminate_sql = format!(
-        "SELECT count(pg_terminate_backend(active_pid)) FROM pg_replication_slots WHERE active_pid IS NOT NULL AND ({condition})"
-    );
-    let active_sql =
-        format!("SELECT 1 FROM pg_replication_slots WHERE active_pid IS NOT NULL AND ({condition})");
-    // An active slot cannot be dropped, so terminate the WAL senders until none is left.
-    let begun = tokio::time::Instant::now();
-    while query_text(session, action, &active_sql).await?.is_some() {
-        if begun.elapsed() > SQL_TIMEOUT {
-            return Err(UpgradeError::SlotActive {
-                slot: slot_name(database),
-            });
-        }
-        query_text(session, action, &terminate_sql).await?;
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let drop_sql = format!(
-        "SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots WHERE {condition}"
-    );
-    query_text(session, action, &drop_sql).await.map(drop)
-}
-
-/// Makes the replicated changes durable, and advances the reverse slot past them. The server must have no clients, so
-/// that all earlier WAL came from the other cluster.
-///
-/// The subscription commits asynchronously, because a single worker that waited for every commit could
-/// not keep up. So one synchronous commit here covers all of them, before this cluster accepts clients.
-pub(super) async fn start_reverse_slot_here(
-    session: &Session,
-    database: &Database,
-) -> Result<(), UpgradeError> {
-    continuity::record_reverse_start(session).await?;
-    let sql = format!(
-        "SELECT pg_replication_slot_advance('{}', pg_current_wal_flush_lsn())",
-        slot_name(database)
-    );
-    execute_sql(session, "start reverse replication", &sql).await
-}
-
-/// Creates the slot for a file copy and returns its LSN. This waits for running transactions. The slot does not survive
-/// a change of primary until [`ReplicationLink::enable_anchor_failover`] has changed it.
-pub(super) async fn create_initial_slot(session: &Session, database: &Database) -> Result<Lsn, UpgradeError> {
-    // The wait blocks no client. With a lock timeout, overlapping long transactions would fail every attempt.
-    query_without_timeout(session, "SET lock_timeout = 0").await?;
-    let sql = format!(
-        "SELECT lsn FROM pg_create_logical_replication_slot('{}', 'pgoutput')",
-        slot_name(database)
-    );
-    let rows = query_without_timeout(session, &sql).await?;
-    let lsn = rows.first().and_then(|row| row.first()?.as_deref()?.parse().ok());
-    lsn.ok_or_else(|| UpgradeError::SlotWithoutPosition {
-        database: database.name.clone(),
-    })
-}
-
-/// Advances the slot to `end`, so that earlier commits are not sent.
-pub(super) async fn advance_slot_to(
-    session: &Session,
-    database: &Database,
-    end: Lsn,
-) -> Result<(), UpgradeError> {
-    let sql = format!(
-        "SELECT pg_replication_slot_advance(slot_name, '{end}') FROM pg_replication_slots \
-         WHERE slot_name = '{}' AND confirmed_flush_lsn < '{end}'",
-        slot_name(database)
-    );
-    query_without_timeout(session, &sql).await.map(drop)
-}
-
-/// Creates the slot for reverse replication, as a failover slot if the version supports that.
-pub(super) async fn create_reverse_slot(session: &Session, database: &Database) -> Result<(), UpgradeError> {
-    // The extra arguments are `temporary`, `twophase` and `failover`.
-    let failover_arguments = match supports_failover_slots(session).await? {
-        true => ", false, false, true",
-        false => "",
-    };
-    let sql = format!(
-        "SELECT pg_create_logical_replication_slot('{}', 'pgoutput'{failover_arguments})",
-        slot_name(database)
-    );
-    execute_sql(session, "create the slot for reverse replication", &sql).await
 }

@@ -5,11 +5,15 @@ use super::super::{CommandContext, safety};
 use crate::checks::{CheckArgs, Finding, Severity};
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::member_fields::MemberFields;
+use crate::server::unexpected_result;
 use agent_core::timing::TimingProfile;
+use agent_core::view::MemberState;
+use pg_formats::SystemId;
 use proto::control::{Cluster, Member, Problem, ProblemSeverity};
 
 /// Returns the server's system identifier if pgctl manages it. The agent sets `pgctl.clients` on every such server.
-const MANAGED_SERVER: &str = "SELECT system_identifier::text FROM pg_control_system()
+const MANAGED_SERVER: &str = "SELECT system_identifier FROM pg_control_system()
      WHERE current_setting('pgctl.clients', true) IS NOT NULL";
 /// A shorter measurement of the delays between the agents says little about their worst case.
 const MIN_MEASUREMENT_MINUTES: u64 = 10;
@@ -24,11 +28,13 @@ pub(super) async fn status(
     globals: &Globals,
     args: &CheckArgs,
 ) -> Result<Option<Result<Cluster, Failure>>, Failure> {
-    // The query fails if its function was revoked. Then nothing is known about the server's cluster.
     let rows = crate::checks::query(&args.connect(globals).await?, MANAGED_SERVER).await;
-    let system_id = match rows.map(|rows| rows.into_iter().flatten().flatten().next()) {
-        Ok(None) => return Ok(None),
-        Ok(system_id) => system_id,
+    let system_id = match rows {
+        Ok(rows) => match rows.optional_value::<SystemId>().map_err(unexpected_result)? {
+            Some(SystemId(id)) => Some(id.to_string()),
+            None => return Ok(None),
+        },
+        // The query fails if its function was revoked. Then nothing is known about the server's cluster.
         Err(_) => None,
     };
     let status = async { safety::settled_cluster(&ctx()?.session).await }.await;
@@ -93,7 +99,7 @@ fn severity(cluster: &Cluster, problem: &Problem) -> Severity {
 /// restart resets that measurement on all nodes.
 pub(super) fn timing_advice(members: &[Member]) -> String {
     let minutes = |member: &Member| {
-        let is_measuring = member.state != "silent" && member.longest_silence_ms.is_some();
+        let is_measuring = member.state() != Some(MemberState::Silent) && member.longest_silence_ms.is_some();
         member
             .uptime_s
             .filter(|_| is_measuring)

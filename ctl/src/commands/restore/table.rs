@@ -47,70 +47,59 @@ enum Sink<'a> {
     File(&'a Path, NewFile),
 }
 
+/// An output that can take the data.
+struct CheckedOutput<'a> {
+    sink: Sink<'a>,
+    preflight: Preflight,
+    /// Set for `--clean`.
+    replaced: Option<Replaced>,
+}
+
+/// The database in which data is replaced.
+struct Replaced {
+    database: String,
+    kinship: Kinship,
+}
+
+impl Replaced {
+    /// Returns the confirmation prompt, and what happens if no user can answer it.
+    fn question(&self, danger: Option<&str>) -> (String, Unattended) {
+        let question = format!("Replace this data in database \"{}\"?", self.database);
+        match danger {
+            Some(danger) => (format!("{danger} {question}"), Unattended::Refuse),
+            None => (question, Unattended::Proceed),
+        }
+    }
+}
+
 pub(super) async fn run(globals: &Globals, request: &ExtractRequest) -> Result<(), Failure> {
     let format = globals.output;
     let (database, tables) = selection(request)?;
     let environment = Environment::check(globals, request).await?;
-    let (sink, preflight, replaced) = match &request.output {
-        ExtractOutput::File(path) => {
-            let preflight = Preflight::of_archives([&environment.sources.first]).database(&database);
-            let sink = Sink::File(path, NewFile::create(path, 0o600)?);
-            (
-                sink,
-                preflight.change("write", format!("file {}", path.display())),
-                None,
-            )
-        }
-        ExtractOutput::Database { connection, clean } => {
-            let psql = environment
-                .postgres
-                .connect(environment.program("psql"), connection);
-            let objects = match tables.is_empty() {
-                true => Objects::Database(&database),
-                false => Objects::Relations(&database, tables.iter().map(|it| Pattern::parse(it)).collect()),
-            };
-            let source = &environment.sources.first.incarnation_key;
-            let destination = Load {
-                source,
-                objects,
-                clean: *clean,
-            }
-            .check(&psql)?;
-            let name = destination.database.clone();
-            let replaced = clean.then_some((destination.database, destination.kinship));
-            (
-                Sink::Database {
-                    psql,
-                    name,
-                    clean: *clean,
-                },
-                destination.preflight,
-                replaced,
-            )
-        }
-    };
+    let CheckedOutput {
+        sink,
+        preflight,
+        replaced,
+    } = check_output(request, &environment, &database, &tables)?;
     let planned = PlannedServer::new(globals, request, &environment).await?;
-    planned
-        .planned
-        .describe()
-        .iter()
-        .for_each(|line| eprintln!("{line}"));
-    let lacks = planned.planned.lacks.clone();
-    let (mut consent, mut question, mut unattended) = (request.consent, String::new(), Unattended::Proceed);
-    consent.yes |= replaced.is_none();
-    if let Some((name, kinship)) = replaced {
-        question = format!("Replace this data in database \"{name}\"?");
-        if let Some(danger) = danger(&request.target, kinship, lacks.is_some()) {
-            (question, unattended) = (format!("{danger} {question}"), Unattended::Refuse);
-        }
+    for line in planned.planned.describe() {
+        eprintln!("{line}");
     }
+    let lacks = planned.planned.lacks.clone();
+    let mut consent = request.consent;
+    consent.yes |= replaced.is_none();
+    let (question, unattended) = match &replaced {
+        Some(replaced) => replaced.question(danger(&request.target, replaced.kinship, lacks.is_some())),
+        None => (String::new(), Unattended::Proceed),
+    };
     planned
         .describe(preflight)
         .pass(format, consent, &question, unattended)?;
 
     let temp_server = planned.start().await?;
     eprintln!("extracting data with pg_dump");
-    let (file, report) = match Source::new(&temp_server, &database).extract(&tables, sink) {
+    let extracted = Source::new(&temp_server, &database).and_then(|source| source.extract(&tables, sink));
+    let (file, report) = match extracted {
         Ok(extracted) => extracted,
         Err(failure) => {
             temp_server.keep();
@@ -132,6 +121,49 @@ pub(super) async fn run(globals: &Globals, request: &ExtractRequest) -> Result<(
     } else {
         output::line(format!("load the dump with: pg_restore -d DATABASE {file}"))
     }
+}
+
+/// Creates the output file, or checks the destination database, before anything is restored.
+fn check_output<'a>(
+    request: &'a ExtractRequest,
+    environment: &Environment,
+    database: &str,
+    tables: &[String],
+) -> Result<CheckedOutput<'a>, Failure> {
+    let (connection, clean) = match &request.output {
+        ExtractOutput::Database { connection, clean } => (connection, *clean),
+        ExtractOutput::File(path) => {
+            let preflight = Preflight::of_archives([&environment.sources.first]).database(database);
+            return Ok(CheckedOutput {
+                sink: Sink::File(path, NewFile::create(path, 0o600)?),
+                preflight: preflight.change("write", format!("file {}", path.display())),
+                replaced: None,
+            });
+        }
+    };
+    let psql = environment
+        .postgres
+        .connect(environment.program("psql"), connection);
+    let objects = match tables.is_empty() {
+        true => Objects::Database(database),
+        false => Objects::Relations(database, tables.iter().map(|it| Pattern::parse(it)).collect()),
+    };
+    let source = &environment.sources.first.incarnation_key;
+    let destination = Load {
+        source,
+        objects,
+        clean,
+    }
+    .check(&psql)?;
+    let name = destination.database.clone();
+    Ok(CheckedOutput {
+        sink: Sink::Database { psql, name, clean },
+        preflight: destination.preflight,
+        replaced: clean.then_some(Replaced {
+            database: destination.database,
+            kinship: destination.kinship,
+        }),
+    })
 }
 
 /// Returns why replacing the destination's data needs explicit consent, even in a script.
@@ -158,10 +190,12 @@ fn danger(target: &Target, destination: Kinship, lacks_commits: bool) -> Option<
 struct Source<'a> {
     temp_server: &'a RestoredServer<'a>,
     psql: Psql,
+    /// The database's encoding, which can represent all of its text. Every dump uses it.
+    encoding: String,
 }
 
 impl<'a> Source<'a> {
-    fn new(temp_server: &'a RestoredServer<'a>, database: &str) -> Source<'a> {
+    fn new(temp_server: &'a RestoredServer<'a>, database: &str) -> Result<Source<'a>, Failure> {
         let connection = format!(
             "host={} port={PORT} user={} dbname={}",
             pg_quote::conninfo_value(&temp_server.socket_dir().to_string_lossy()),
@@ -172,7 +206,12 @@ impl<'a> Source<'a> {
         let psql = environment
             .postgres
             .connect(environment.program("psql"), &connection);
-        Source { temp_server, psql }
+        let encoding = psql.lines("SHOW server_encoding")?.concat();
+        Ok(Source {
+            temp_server,
+            psql,
+            encoding,
+        })
     }
 
     /// Extracts `tables`, or else the whole database. Returns the path of the written file, or an empty string.
@@ -240,8 +279,7 @@ impl<'a> Source<'a> {
         command
             .arg("--strict-names")
             .args(relations.iter().map(|relation| table_option(relation)))
-            // Names from one archive are passed to the next pg_dump in the encoding of the database.
-            .env_remove("PGCLIENTENCODING")
+            .arg(format!("--encoding={}", self.encoding))
             .stdin(Stdio::null());
         command
     }
@@ -271,10 +309,15 @@ impl<'a> Source<'a> {
             Failure::local(format!("could not create file \"{}\": {error}", path.display()))
         })?;
         let mut command = self.custom_format_dump_command(&[]);
-        command
-            .envs(self.psql.environment_for_names())
-            .args(["--section=pre-data", "--section=post-data", "--no-blobs"])
-            .args(patterns.iter().map(|pattern| format!("--table={pattern}")));
+        command.envs(self.psql.environment_for_names()).args([
+            "--section=pre-data",
+            "--section=post-data",
+            "--no-blobs",
+        ]);
+        for pattern in patterns {
+            let option = self.psql.encode(&format!("--table={pattern}"), &self.encoding)?;
+            command.arg(OsString::from_vec(option));
+        }
         succeeded("pg_dump", command.stdout(file).status())?;
         self.open(os_account::open(&path))
     }

@@ -2,7 +2,7 @@
 //!
 //! The server listens only on a Unix socket in a private directory, which also holds its data and tablespaces.
 
-use super::account::Account;
+use super::account::{Account, ChosenBy};
 use super::files::FileRestore;
 use super::incarnation::{self, Sources};
 use super::kept_copy::{self, LockedDir, Record, Wanted};
@@ -169,7 +169,7 @@ impl<'a> PlannedServer<'a> {
         })?;
         if let Some(account) = &environment.account {
             // This fails with a clear error if the account cannot enter a parent directory.
-            account.provide_dir(&self.dir, false)?;
+            account.provide_dir(&self.dir, ChosenBy::User)?;
         }
         let restore = FileRestore {
             config: &environment.config,
@@ -246,8 +246,7 @@ async fn replayed_end(server: &TempServer, environment: &Environment) -> Result<
     let login = pg_client::Target::socket(server.dir(), PORT, environment.postgres.superuser());
     let sql = "SELECT pg_catalog.pg_last_wal_replay_lsn()";
     let end = super::recovered_copy::query(&login.with("dbname", "postgres"), sql).await?;
-    let end = end.concat().concat().parse();
-    end.map_err(|_| Failure::local("the restored server did not report where its recovery ended"))
+    end.value().map_err(crate::server::unexpected_result)
 }
 
 pub(super) fn failure(error: TempServerError) -> Failure {

@@ -216,7 +216,7 @@ async fn rebuild(format: Format, args: &InitArgs, location: &str) -> Result<(Nod
     }
     network::check_ports(&configuration.file, None).await?;
     planned.describe().iter().for_each(|line| eprintln!("{line}"));
-    let (tablespaces, _) = planned.check(&work_dir)?;
+    let tablespaces = planned.check(&work_dir)?;
     let archive = &source.opened.incarnation_key;
     let question = format!(
         "The new cluster takes over archive {archive}, without the commits after the target or the end of the archive. \
@@ -364,7 +364,7 @@ fn commit(
             .state
             .settings
             .get("sync_mode")
-            .is_some_and(|mode| mode == "strict"),
+            .is_some_and(|mode| mode == agent_core::cluster::SyncMode::Strict.name()),
         former_cluster_ids: selection.initial.former_cluster_ids,
         not_restored: selection.not_restored,
     };

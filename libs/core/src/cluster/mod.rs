@@ -20,6 +20,7 @@ mod client_admission;
 mod command;
 mod comparisons;
 mod departure;
+mod events;
 mod failover_risk;
 mod feature_level;
 mod fencing;
@@ -74,6 +75,7 @@ pub use comparisons::{
     COMPARE_ROLE, COMPARISON_LEVEL, ComparisonRecord, DataDifference, Rotation, TablePosition,
 };
 pub use departure::{Departure, LEFT_ARCHIVE_PREFIX, LastPrimary};
+pub use events::{Event, EventKind};
 pub use failover_risk::{FailoverRisk, failover_risk};
 pub use feature_level::{FEATURE_LEVEL, GateDecision};
 pub use fencing::self_fencing_proof;
@@ -91,7 +93,7 @@ pub use record::{
 pub use redaction::{RedactedSettings, UnknownSecret, redact_record};
 pub use removal::{Membership, RemovalStep};
 pub use requested_change::{CHANGE_LEVEL, RequestedChange};
-pub use restarts::{RESTART_IN_EPOCH_LEVEL, RestartCommand, RestartOutcome, RollingRestart};
+pub use restarts::{RESTART_IN_EPOCH_LEVEL, RestartCommand, RestartOutcome, RestartTimes, RollingRestart};
 pub use restore::{
     InPlaceRestore, PastRestore, RestoreCommand, RestorePhase, RestorePoint, RestoreReached, RestoreTarget,
     RestoredTimeline, Restores, StopPoint,
@@ -107,11 +109,11 @@ pub use scheduled_switchover::PlannedSwitchover;
 pub use server_settings::{ServerSettings, SettingChange};
 pub use settings::{BackupSourceRule, Settings, SettingsError, SyncMode, SyncSite};
 pub use settings_history::SettingsVersion;
-pub use settings_keys::{AssignError, BadValueReason, SETTING_KEYS, SettingKey, sync_mode_name};
+pub use settings_keys::{AssignError, BadValueReason, SETTING_KEYS, SettingKey};
 pub use site::{SiteCommand, SitePhase, SourceSite, StandbyClusterState};
 pub use slot_fates::{LocalSlot, LocalSlotKind, SlotPlan};
 pub use state::{
-    ClusterState, EpochRecord, Event, ManualFailoverRequest, Member, MemberKind, Pause, Promotion, Secrets,
+    ClusterState, EpochRecord, ManualFailoverRequest, Member, MemberKind, Pause, Promotion, Secrets,
     Switchover, SwitchoverOutcome, SwitchoverPhase,
 };
 pub use successor::NoSuccessor;

@@ -15,11 +15,12 @@
 
 use super::outcome::{Outcome, conflict};
 use super::{
-    Applied, ClientAdmission, ClusterState, ProcedureKind, TransferMode, UpgradeHealth, UpgradeOptions,
-    UpgradeUpdate,
+    Applied, ClientAdmission, ClusterState, EventKind, ProcedureKind, TransferMode, UpgradeHealth,
+    UpgradeOptions, UpgradeUpdate,
 };
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
+use crate::wire_names::wire_names;
 use redact::Secret;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -63,26 +64,20 @@ pub enum UpgradePhase {
     Finished,
 }
 
-impl UpgradePhase {
-    /// Returns the name for display.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            UpgradePhase::Building => "building",
-            UpgradePhase::Copying => "copying",
-            UpgradePhase::Following => "following",
-            UpgradePhase::Ready => "ready",
-            UpgradePhase::Stopping => "stopping",
-            UpgradePhase::Converting => "converting",
-            UpgradePhase::CuttingOver => "cutting-over",
-            UpgradePhase::Switched => "switched",
-            UpgradePhase::RollingBack => "rolling-back",
-            UpgradePhase::Aborting => "aborting",
-            UpgradePhase::Finishing => "finishing",
-            UpgradePhase::Finished => "finished",
-        }
-    }
-}
+wire_names!(UpgradePhase {
+    Building => "building",
+    Copying => "copying",
+    Following => "following",
+    Ready => "ready",
+    Stopping => "stopping",
+    Converting => "converting",
+    CuttingOver => "cutting-over",
+    Switched => "switched",
+    RollingBack => "rolling-back",
+    Aborting => "aborting",
+    Finishing => "finishing",
+    Finished => "finished",
+});
 
 /// An action that an operator requests for an upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,6 +91,15 @@ pub enum UpgradeRequest {
     Pause,
     Resume,
 }
+
+wire_names!(UpgradeRequest {
+    Cutover => "cutover",
+    Rollback => "rollback",
+    Abort => "abort",
+    Finish => "finish",
+    Pause => "pause",
+    Resume => "resume",
+});
 
 /// A major upgrade that is in progress or has finished.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -337,7 +341,7 @@ impl ClusterState {
                     );
                     return Err(conflict("upgrade-under-way", message));
                 }
-                self.record_event(at, "upgrade-begins", format!("to PostgreSQL {to}"));
+                self.record_event(at, EventKind::UpgradeStarted, format!("to PostgreSQL {to}"));
                 self.upgrade = Some(Upgrade {
                     id: id.clone(),
                     to: *to,
@@ -396,7 +400,7 @@ impl ClusterState {
                     let suffix = suffix.map_or_else(String::new, |suffix| format!("; {suffix}"));
                     self.record_event(
                         at,
-                        "clients-moved",
+                        EventKind::ClientsMoved,
                         format!("writes were unavailable for {downtime_ms} ms{suffix}"),
                     );
                 }
@@ -418,7 +422,7 @@ impl ClusterState {
                 self.upgrade = None;
                 self.record_event(
                     at,
-                    "upgrade-given-up",
+                    EventKind::UpgradeAborted,
                     "the upgrade was aborted and cleaned up".to_owned(),
                 );
                 Ok(Applied::Done)
@@ -564,7 +568,7 @@ impl ClusterState {
         self.set_clients(ClientAdmission { sequence, refused }, at);
         self.record_event(
             at,
-            "upgrade",
+            EventKind::UpgradePhaseEntered,
             format!("to PostgreSQL {to}: {}{why}", phase.name()),
         );
         Ok(Applied::Done)

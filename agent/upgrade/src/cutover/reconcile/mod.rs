@@ -25,14 +25,14 @@ use crate::error::UpgradeError;
 use crate::executor::UpgradeExecutor;
 use crate::find_bin_dir;
 use crate::plan::login_block;
-use crate::primary::{Primary, query_pairs};
+use crate::primary::{Primary, query_map};
 use crate::replication::ReplicationLink;
-use crate::replication::database::Database;
 use crate::replication::schema::SchemaCopy;
 use agent_core::cluster::{UPGRADE_OPTIONS_LEVEL, Upgrade};
 use agent_postgres::Session;
 use futures::future::try_join_all;
 use inventory::Inventory;
+use pg_client::catalog::{Database, VALID_DATABASE};
 use std::time::{Duration, Instant};
 
 /// How long the agents get to apply a recent change of the configuration.
@@ -49,6 +49,7 @@ pub(crate) const SUBSCRIBER_LIMITS: &str = "SELECT name, coalesce(( \
       FROM pg_catalog.pg_subscription WHERE subslotname IS NOT NULL AND name = 'max_logical_replication_workers' \
         AND setting = '0' AND current_setting('dynamic_library_path') LIKE '%pgctl-restored-copy%' HAVING count(*) > 0), \
       format('is %s, but reverse replication needs %s; run \"pgctl config set postgres.%s=%2$s\"', setting, needed, name)) \
+      AS detail \
     FROM pg_catalog.pg_settings, LATERAL (SELECT $DATABASES + (name = 'max_worker_processes')::int + \
       (SELECT count(*) FROM pg_catalog.pg_subscription WHERE subname <> 'pgctl_upgrade') AS needed) n \
     WHERE CASE WHEN name IN ('max_logical_replication_workers', 'max_worker_processes', 'max_replication_slots', \
@@ -93,9 +94,11 @@ impl std::fmt::Display for Difference {
     }
 }
 
-/// Runs a query that selects the name and detail of each difference.
+/// Runs a query that selects the `name` and `detail` of each difference. Returns them by name, once each.
 pub(crate) async fn query_differences(session: &Session, sql: &str) -> Result<Vec<Difference>, UpgradeError> {
-    let rows = query_pairs(session, sql).await?.into_iter();
+    let rows = query_map::<String, String>(session, sql, "name", "detail")
+        .await?
+        .into_iter();
     Ok(rows.map(|(name, detail)| Difference::new(name, detail)).collect())
 }
 
@@ -175,39 +178,19 @@ impl UpgradeGate<'_> {
         // Apply the roles before the databases, whose objects need them. They are applied again below, because a role
         // can be dropped only after its objects.
         self.apply_globals(self.read_globals(&from).await?, &to).await?;
-        // Check the template databases with the new version's client programs. `upgrade.to` is that major version.
-        let bin_dir =
-            find_bin_dir(self.executor.upgrade.bin_dir.as_deref(), self.executor.upgrade.to).await?;
-        let programs = SchemaCopy {
-            server: self.executor.server,
-            bin_dir: &bin_dir,
-            is_rehearsal: false,
-        };
-        let (source, target) = (Endpoint::Primary(self.from), Endpoint::Primary(self.to));
-        all_differences.extend(check_templates(source, target, self.direction, &programs).await?);
-        // Reconcile the databases, four at a time.
+        all_differences.extend(self.reconcile_templates().await?);
         let (mut versions, mut extension_rows) = (Vec::new(), Vec::new());
-        for batch in self.databases.chunks(4) {
-            let check = |database| async move {
-                let (from, to) = (self.from, self.to);
-                database::check(&ReplicationLink { from, to, database }, self.direction).await
-            };
-            for (differences, version, rows) in try_join_all(batch.iter().map(check)).await? {
-                all_differences.extend(differences);
-                versions.push(version);
-                extension_rows.push(rows);
-            }
+        for reconciled in self.reconcile_databases().await? {
+            all_differences.extend(reconciled.differences);
+            versions.push(reconciled.versions);
+            extension_rows.push(reconciled.extension_rows);
         }
-        // The source becomes a subscriber once replication is reversed, so check that its limits allow that.
-        let limits = SUBSCRIBER_LIMITS.replace("$DATABASES", &self.databases.len().to_string());
-        let too_low = query_pairs(&from, &limits).await?.into_iter();
-        all_differences.extend(
-            too_low.map(|(name, detail)| Difference::new(format!("reverse-replication:{name}"), detail)),
-        );
+        all_differences.extend(self.check_subscriber_limits(&from).await?);
         if self.direction == Direction::Cutover {
             all_differences.extend(losses::by_new_version(&from, &to).await?);
             if self.executor.upgrade.copies_files {
                 // The real update must wait for `finish`, because a rollback needs the old versions.
+                let target = Endpoint::Primary(self.to);
                 all_differences.extend(extension_updates::update(target, UpdateMode::Trial).await?);
             }
         }
@@ -232,6 +215,42 @@ impl UpgradeGate<'_> {
         })
     }
 
+    /// Copies or compares the template databases, with the new version's client programs.
+    async fn reconcile_templates(&self) -> Result<Vec<Difference>, UpgradeError> {
+        let upgrade = self.executor.upgrade;
+        let bin_dir = find_bin_dir(upgrade.bin_dir.as_deref(), upgrade.to).await?;
+        let programs = SchemaCopy {
+            server: self.executor.server,
+            bin_dir: &bin_dir,
+            is_rehearsal: false,
+        };
+        let (source, target) = (Endpoint::Primary(self.from), Endpoint::Primary(self.to));
+        check_templates(source, target, self.direction, &programs).await
+    }
+
+    /// Reconciles the replicated databases, four at a time. Returns the results in their order.
+    async fn reconcile_databases(&self) -> Result<Vec<database::Reconciled>, UpgradeError> {
+        let mut results = Vec::new();
+        for batch in self.databases.chunks(4) {
+            let reconcile = |database| async move {
+                let (from, to) = (self.from, self.to);
+                database::reconcile(&ReplicationLink { from, to, database }, self.direction).await
+            };
+            results.extend(try_join_all(batch.iter().map(reconcile)).await?);
+        }
+        Ok(results)
+    }
+
+    /// The source becomes a subscriber once replication is reversed. Returns its limits that are too low for that.
+    async fn check_subscriber_limits(&self, from: &Session) -> Result<Vec<Difference>, UpgradeError> {
+        let sql = SUBSCRIBER_LIMITS.replace("$DATABASES", &self.databases.len().to_string());
+        let mut too_low = query_differences(from, &sql).await?;
+        for limit in &mut too_low {
+            limit.name.insert_str(0, "reverse-replication:");
+        }
+        Ok(too_low)
+    }
+
     /// While clients are paused: copies the roles, settings, privileges and large objects that have changed since
     /// [`UpgradeGate::pass`].
     pub async fn pass_while_paused(
@@ -247,31 +266,10 @@ impl UpgradeGate<'_> {
                 differences = self.apply_globals(globals, &pair.to).await?;
             }
         }
-        // In each database, find the rows that were written meanwhile and cannot be copied. Copy the large objects and
-        // privileges if their version has changed.
-        let copies = pairs
-            .iter()
-            .zip(&snapshot.versions)
-            .map(|(pair, copied)| async move {
-                let (mut remaining, large_objects, privileges) = tokio::try_join!(
-                    query_differences(&pair.from, database::NOT_REPLICATED),
-                    large_objects::version(&pair.from),
-                    database::privileges_version(&pair.from)
-                )?;
-                remaining.extend(pair.extension_rows.late_losses(&pair.from, &pair.to).await?);
-                if large_objects != copied.large_objects {
-                    remaining.extend(large_objects::synchronize(&pair.from, &pair.to).await?);
-                }
-                if privileges != copied.privileges {
-                    remaining.extend(database::reconcile_objects(&pair.from, &pair.to).await?);
-                }
-                Ok::<_, UpgradeError>(
-                    remaining
-                        .into_iter()
-                        .map(|it| it.in_database(&pair.database.name))
-                        .collect::<Vec<_>>(),
-                )
-            });
+        let mut copies = Vec::new();
+        for (pair, copied) in pairs.iter().zip(&snapshot.versions) {
+            copies.push(database::reconcile_changes(pair, copied));
+        }
         differences.extend(try_join_all(copies).await?.into_iter().flatten());
         self.require_accepted(&differences)
     }
@@ -292,7 +290,9 @@ impl UpgradeGate<'_> {
             // The local server is the old one. Its `server_version_num` is, for example, 160004 for version 16.4.
             Direction::Rollback => self.executor.server.version_num() / 10_000,
         };
-        include_str!("globals.sql").replace("$TARGET", &target_major.to_string())
+        include_str!("globals.sql")
+            .replace("$TARGET", &target_major.to_string())
+            .replace("$VALID_DATABASE", VALID_DATABASE)
     }
 
     async fn read_globals(&self, session: &Session) -> Result<Inventory, UpgradeError> {
