@@ -198,6 +198,46 @@ fn a_paused_replay_does_not_keep_the_receiver_alive() {
 }
 
 #[test]
+fn a_receiver_that_is_still_connecting_does_not_survive_the_disconnection() {
+    use nix::sys::signal::{Signal, kill};
+    use nix::unistd::Pid;
+    /// Returns the child of `postmaster` whose title has `name`.
+    fn child(postmaster: Pid, name: &str) -> Option<Pid> {
+        let read = |file: String| std::fs::read_to_string(file).unwrap_or_default();
+        let children = read(format!("/proc/{postmaster}/task/{postmaster}/children"));
+        let mut pids = children.split_whitespace();
+        let found = pids.find(|pid| read(format!("/proc/{pid}/cmdline")).contains(name));
+        found.map(|pid| Pid::from_raw(pid.parse().unwrap()))
+    }
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let standby = fixture.standby_of(&primary, "n2").await;
+        let [upstream, postmaster] =
+            [&primary, &standby].map(|node| Pid::from_raw(node.pg.postmaster().borrow().unwrap()));
+
+        // The primary accepts no connection for now, so the next receiver waits with the password that it has read.
+        kill(upstream, Signal::SIGSTOP).unwrap();
+        let first = child(postmaster, "walreceiver").unwrap();
+        kill(first, Signal::SIGTERM).unwrap();
+        let connecting = async {
+            while child(postmaster, "walreceiver").is_none_or(|pid| pid == first) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, connecting).await.unwrap();
+        // This stands for a startup process that waits for its disk.
+        let startup = child(postmaster, "startup").unwrap();
+        kill(startup, Signal::SIGSTOP).unwrap();
+
+        let position = standby.pg.standby().disconnect_upstream(&conf(None)).await;
+        let survivor = child(postmaster, "walreceiver");
+        kill(startup, Signal::SIGCONT).unwrap();
+        kill(upstream, Signal::SIGCONT).unwrap();
+        assert_eq!(survivor, None, "the standby has reported {position:?}");
+    });
+}
+
+#[test]
 fn a_promotion_takes_the_timeline_that_was_reserved() {
     on_each_version(|fixture| async move {
         let primary = fixture.primary("n1", 2).await;

@@ -59,6 +59,12 @@ impl Standby<'_> {
             self.terminate_all_receivers(action).await?;
         }
         self.stop_restore_command().await;
+        self.wait_until_no_receiver_is_listed(action).await?;
+        self.terminate_all_receivers(action).await?;
+        self.caught_up_position(DISCONNECT_TIMEOUT).await
+    }
+
+    async fn wait_until_no_receiver_is_listed(self, action: &'static str) -> Result<(), PgError> {
         let begun = Instant::now();
         // Poll until the WAL receiver has stayed absent for `RECEIVER_GONE_FOR`, and signal it if it lingers.
         let mut gone_since: Option<Instant> = None;
@@ -72,7 +78,9 @@ impl Standby<'_> {
                 return Err(PgError::unexpected(action, "this server is not in recovery"));
             }
             match &status.receiver {
-                None if gone_since.get_or_insert_with(Instant::now).elapsed() >= RECEIVER_GONE_FOR => break,
+                None if gone_since.get_or_insert_with(Instant::now).elapsed() >= RECEIVER_GONE_FOR => {
+                    return Ok(());
+                }
                 None => {}
                 Some(receiver) => {
                     gone_since = None;
@@ -86,7 +94,6 @@ impl Standby<'_> {
             }
             tokio::time::sleep(POLL).await;
         }
-        self.caught_up_position(DISCONNECT_TIMEOUT).await
     }
 
     /// Returns whether no new WAL receiver can log in, although the server has not loaded `conf`: the password file is
@@ -111,7 +118,7 @@ impl Standby<'_> {
     }
 
     /// Terminates every WAL receiver and waits for its exit. One that is still connecting may have read the password,
-    /// but does not appear in `pg_stat_wal_receiver`.
+    /// but does not appear in `pg_stat_wal_receiver`. A startup process that is blocked does not stop it.
     async fn terminate_all_receivers(self, action: &'static str) -> Result<(), PgError> {
         let mut receivers = self
             .instance
