@@ -173,6 +173,48 @@ fn alter_system_cannot_take_the_synchronous_set_away() {
 }
 
 #[test]
+fn the_agents_reloads_do_not_activate_an_alter_system_that_releases_commits() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        // Later versions refuse `ALTER SYSTEM`, which the previous test shows.
+        if major_version(&primary) >= 17 {
+            return;
+        }
+        let (reloader, sessions) = (primary.pg.reloader(), primary.pg.sessions());
+        let with_rule = |names: &str| ServerConf {
+            synchronous_standby_names: names.to_owned(),
+            ..conf(None)
+        };
+        reloader.reconfigure(&with_rule("ANY 1 (a)")).await.unwrap();
+        let pg = primary.pg.clone();
+        let insert = "SET synchronous_commit = on; INSERT INTO public.t VALUES (1)";
+        let commit = tokio::spawn(async move { pg.sessions().run_sql(insert).await });
+        let waits =
+            "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query LIKE '%public.t%'";
+        while primary.value(waits).await == "0" {
+            assert!(!commit.is_finished(), "{:?}", commit.await);
+        }
+
+        let alter = "ALTER SYSTEM SET synchronous_standby_names = ''";
+        sessions.run_sql(alter).await.unwrap();
+        reloader.reconfigure(&with_rule("ANY 1 (a, b)")).await.unwrap();
+        assert_eq!(
+            primary.value(waits).await,
+            "1",
+            "after a change of the configuration"
+        );
+        sessions.run_sql(alter).await.unwrap();
+        reloader.reload_configuration().await.unwrap();
+        assert_eq!(
+            primary.value("SHOW synchronous_standby_names").await,
+            "ANY 1 (a, b)"
+        );
+        assert_eq!(primary.value(waits).await, "1", "after pgctl reload");
+        commit.abort();
+    });
+}
+
+#[test]
 fn standby_raises_limits_to_match_primary() {
     on_each_version(|fixture| async move {
         let mut config = fixture.config("n1");

@@ -8,6 +8,7 @@
 //! *confirmed* for that postmaster's PID, so that a repeated call needs no reload. See also "Reload confirmation" in
 //! `docs/safety.md`.
 
+mod alter_system;
 mod wal_senders;
 
 use crate::configuration::ManagedSetting;
@@ -31,8 +32,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait before checking the configuration for errors. Most reloads finish long before.
 const CHECK_CONFIG_AFTER: Duration = Duration::from_millis(500);
-/// How long to wait before looking for an `ALTER SYSTEM` value. Reading `pg_settings` takes milliseconds.
-const CHECK_SOURCES_AFTER: Duration = Duration::from_millis(20);
 const POLL: Duration = Duration::from_millis(1);
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,6 +51,15 @@ const DYNAMIC_PARAMETERS: [&str; 7] = [
     "max_slot_wal_keep_size",
     "restart_after_crash",
 ];
+
+/// The attempt to repair a configuration that is slow to take effect.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Repair {
+    NotTried,
+    NothingFound,
+    /// A file has changed, and the postmaster must handle another signal.
+    Reloaded,
+}
 
 impl Reloader<'_> {
     /// Writes the configuration, reloads the server, and waits until the change is in effect. Returns whether anything
@@ -173,6 +181,11 @@ impl Reloader<'_> {
     ) -> Result<(), PgError> {
         // No configuration counts as confirmed until every step below has succeeded.
         self.instance.conf_state().set_confirmed(None);
+        let wanted = self.settings_to_confirm(conf);
+        // The reload must not depend on this, because it may reject clients or disconnect a standby.
+        if let Err(error) = self.revert_alter_system(&wanted).await {
+            tracing::warn!(%error, "could not revert an ALTER SYSTEM change before the reload");
+        }
         postmaster.signal(Signal::SIGHUP)?;
         let priority_pids: Vec<i32> = self
             .instance
@@ -197,7 +210,7 @@ impl Reloader<'_> {
                 .process()
                 .signal_children(&priority_pids, Signal::SIGHUP);
         }
-        self.wait_until_in_effect(conf).await?;
+        self.wait_until_in_effect(conf, &wanted).await?;
         // Invalidate the cached list of settings that need a restart.
         self.instance.memory().settings_changed();
         if files_changed {
@@ -263,50 +276,23 @@ impl Reloader<'_> {
             .collect()
     }
 
-    /// Waits until the control session sees the wanted values of all dynamic settings.
-    async fn wait_until_in_effect(self, conf: &ServerConf) -> Result<(), PgError> {
+    /// Waits until the control session sees the `wanted` values. If that takes long, it looks for the cause once.
+    async fn wait_until_in_effect(self, conf: &ServerConf, wanted: &[ManagedSetting]) -> Result<(), PgError> {
         let begun = Instant::now();
-        let wanted = self.settings_to_confirm(conf);
-        // Two remedies are each tried once: reverting `ALTER SYSTEM` values, and disabling settings that PostgreSQL
-        // rejects. Each signals another reload if it changes something.
-        let (mut reverted_alter_system, mut config_checked, mut disabled_rejected) = (false, false, false);
+        let mut repair = Repair::NotTried;
         loop {
-            // `why` describes what is not yet in effect, for the error after the timeout.
-            let why = match self.find_differences(&wanted).await {
-                // An earlier iteration signaled another reload, so wait until the postmaster has handled it.
-                Ok(differing) if differing.is_empty() && (reverted_alter_system || disabled_rejected) => {
-                    return self.wait_for_postmaster().await;
+            let why = match self.find_differences(wanted).await {
+                Ok(differing) if differing.is_empty() => {
+                    return match repair {
+                        Repair::Reloaded => self.wait_for_postmaster().await,
+                        Repair::NotTried | Repair::NothingFound => Ok(()),
+                    };
                 }
-                Ok(differing) if differing.is_empty() => return Ok(()),
-                Ok(differing) => {
-                    if !reverted_alter_system
-                        && begun.elapsed() >= CHECK_SOURCES_AFTER
-                        && let Ok(altered) = self.find_altered(&differing).await
-                        && !altered.is_empty()
-                    {
-                        reverted_alter_system = true;
-                        self.reset_altered(&altered).await?;
-                    }
-                    differing
-                        .iter()
-                        .map(ToString::to_string)
-                        .collect::<Vec<_>>()
-                        .join(", ")
-                }
+                Ok(differing) => Vec::from_iter(differing.iter().map(ToString::to_string)).join(", "),
                 Err(error) => error.to_string(),
             };
-            // The reload is slow, so check whether PostgreSQL has rejected a setting.
-            if begun.elapsed() >= CHECK_CONFIG_AFTER && !config_checked {
-                config_checked = true;
-                if self
-                    .instance
-                    .lifecycle()
-                    .disable_rejected_settings_async(conf)
-                    .await?
-                {
-                    disabled_rejected = true;
-                    self.signal_reload()?;
-                }
+            if repair == Repair::NotTried && begun.elapsed() >= CHECK_CONFIG_AFTER {
+                repair = self.repair_and_reload(conf, wanted).await?;
             }
             if begun.elapsed() >= RELOAD_TIMEOUT {
                 let action = "apply the new configuration";
@@ -318,6 +304,25 @@ impl Reloader<'_> {
             }
             tokio::time::sleep(POLL).await;
         }
+    }
+
+    /// Removes what keeps `wanted` from taking effect: a concurrent `ALTER SYSTEM`, and settings that PostgreSQL rejects.
+    async fn repair_and_reload(
+        self,
+        conf: &ServerConf,
+        wanted: &[ManagedSetting],
+    ) -> Result<Repair, PgError> {
+        let reverted = self.revert_alter_system(wanted).await?;
+        let disabled = self
+            .instance
+            .lifecycle()
+            .disable_rejected_settings_async(conf)
+            .await?;
+        if !reverted && !disabled {
+            return Ok(Repair::NothingFound);
+        }
+        self.signal_reload()?;
+        Ok(Repair::Reloaded)
     }
 
     /// Returns the settings in `wanted` for which the control session still sees another value.
@@ -345,34 +350,6 @@ impl Reloader<'_> {
             }
         }
         Ok(differing)
-    }
-
-    /// Returns the differences that `ALTER SYSTEM` has caused.
-    async fn find_altered(self, differing: &[Difference]) -> Result<Vec<&Difference>, PgError> {
-        let sql = "SELECT name FROM pg_settings WHERE sourcefile LIKE '%/postgresql.auto.conf'";
-        let queries = self.instance.control_queries();
-        let names: Vec<String> = queries
-            .control_values("read the sources of the settings", sql, SQL_TIMEOUT)
-            .await?;
-        let is_altered = |difference: &&Difference| names.iter().any(|name| name == difference.name);
-        Ok(differing.iter().filter(is_altered).collect())
-    }
-
-    /// Reverts `ALTER SYSTEM` changes to managed settings. They cannot be forbidden before version 17.
-    async fn reset_altered(self, altered: &[&Difference]) -> Result<(), PgError> {
-        for difference in altered {
-            tracing::warn!(
-                name = difference.name,
-                value = difference.value,
-                "reverted an ALTER SYSTEM change to a setting managed by the agent"
-            );
-            let sql = format!("ALTER SYSTEM RESET {}", quote_name(difference.name));
-            self.instance
-                .control_queries()
-                .control_rows("revert an ALTER SYSTEM change", &sql, SQL_TIMEOUT)
-                .await?;
-        }
-        self.signal_reload()
     }
 
     /// Checks that the server would accept its settings, authentication files and TLS files as they are on disk. Returns
@@ -409,8 +386,9 @@ impl Reloader<'_> {
     /// Fails without reloading if the files contain errors.
     pub async fn reload_configuration(self) -> Result<(), PgError> {
         const ACTION: &str = "read the configuration files";
-        // A line that the operator has appended to `postgresql.conf` must not override the agent's settings.
-        if self.instance.conf_state().last_conf().is_some() {
+        // Neither `ALTER SYSTEM` nor a line appended to `postgresql.conf` may override the agent's settings.
+        if let Some(conf) = self.instance.conf_state().last_conf() {
+            self.revert_alter_system(&self.settings_to_confirm(&conf)).await?;
             let keep_last = |instance: &Instance| instance.config_files().write_include_line();
             self.instance.run_blocking(keep_last).await?;
         }
