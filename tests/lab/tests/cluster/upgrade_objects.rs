@@ -144,6 +144,37 @@ async fn member_tags(fixture: &Fixture, name: &str) -> Result<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_objects_that_clients_keep_changing_do_not_prevent_a_cutover() -> Result<()> {
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
+    let lab = Lab::with_hosts()?;
+    let fixture = Fixture::start(&lab, "blobs", |cluster| upgradable_cluster(cluster, old_bin_dir)).await?;
+    let addresses = fixture.cluster.pg_addresses();
+    let old_primary = writable_server(&addresses).await?;
+    sql::query(old_primary, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
+    start_upgrade(&fixture, new_bin_dir, &[]).await?;
+    wait_for_phase(&fixture, "following").await?;
+
+    // Each transaction replaces the only large object, until the cutover ends the session.
+    let client = sql::connect(old_primary).await?;
+    let replace = "SELECT lo_unlink(oid) FROM pg_largeobject_metadata; SELECT lo_from_bytea(0, 'x')";
+    client.batch_execute(replace).await?;
+    let keep_replacing = async { while client.batch_execute(replace).await.is_ok() {} };
+    let cutover = fixture.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]);
+    let writes = async {
+        keep_replacing.await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        result = cutover => result.with_context(|| logs(&fixture))?,
+        never = writes => never,
+    };
+    let objects = "SELECT lo_get(oid) FROM pg_largeobject_metadata";
+    let copied = sql::query(writable_server(&addresses).await?, objects).await?;
+    ensure!(copied == [[Some("\\x78".to_owned())]], "{copied:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
     let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;

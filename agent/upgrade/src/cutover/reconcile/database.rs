@@ -41,7 +41,8 @@ const MATERIALIZED_VIEWS: &str = "SET LOCAL search_path = pg_catalog; \
 
 /// Identifies what was copied of the things that clients can change until the pause.
 pub(super) struct Versions {
-    large_objects: String,
+    /// `None` if they changed during the copy.
+    large_objects: Option<String>,
     privileges: String,
 }
 
@@ -116,8 +117,8 @@ pub(super) async fn reconcile(
     differences.extend(undeclared_tables(&from, &to).await?);
     differences.extend(reconcile_objects(&from, &to).await?);
     extension_rows.record_on(&to).await?;
-    let large_objects_version = large_objects::version(&from).await?;
-    differences.extend(large_objects::synchronize(&from, &to).await?);
+    let large_objects = large_objects::synchronize_while_in_use(&from, &to).await?;
+    differences.extend(large_objects.differences);
     if direction == Direction::Cutover {
         differences.extend(copy_ledger(&from, &to).await?);
     }
@@ -136,7 +137,7 @@ pub(super) async fn reconcile(
     Ok(Reconciled {
         differences: differences.into_iter().map(|it| it.in_database(name)).collect(),
         versions: Versions {
-            large_objects: large_objects_version,
+            large_objects: large_objects.version,
             privileges,
         },
         extension_rows,
@@ -156,7 +157,7 @@ pub(super) async fn reconcile_changes(
         privileges_version(from)
     )?;
     remaining.extend(pair.extension_rows.late_losses(from, to).await?);
-    if large_objects_version != copied.large_objects {
+    if Some(large_objects_version) != copied.large_objects {
         remaining.extend(large_objects::synchronize(from, to).await?);
     }
     if privileges != copied.privileges {

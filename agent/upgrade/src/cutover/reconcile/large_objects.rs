@@ -49,6 +49,31 @@ pub(super) async fn synchronize(from: &Session, to: &Session) -> Result<Vec<Diff
         .await
 }
 
+/// The result of [`synchronize_while_in_use`].
+#[derive(Default)]
+pub(super) struct Synchronized {
+    /// The [`version`] that was copied, or `None` if the copy must be repeated while clients are paused.
+    pub version: Option<String>,
+    pub differences: Vec<Difference>,
+}
+
+/// Like [`synchronize`], while clients may write. Their changes cause differences and errors, which therefore count
+/// only if nothing has changed.
+pub(super) async fn synchronize_while_in_use(
+    from: &Session,
+    to: &Session,
+) -> Result<Synchronized, UpgradeError> {
+    let before = version(from).await?;
+    let differences = synchronize(from, to).await;
+    if version(from).await? != before {
+        return Ok(Synchronized::default());
+    }
+    Ok(Synchronized {
+        version: Some(before),
+        differences: differences?,
+    })
+}
+
 /// Copies one large object. A copy that overlaps a write is repeated while clients are paused, because the [`version`]
 /// has changed.
 async fn copy(from: &Session, to: &Session, oid: u32) -> Result<(), UpgradeError> {
