@@ -251,7 +251,7 @@ fn switchover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<St
     if !last.succeeded {
         return Some(Phase::Failed.with(last.message.clone()));
     }
-    let stage = stage_after_grant(state, watched, &last.message);
+    let stage = stage_after_grant(state, watched);
     // In `async` mode, a primary that had to be killed can take commits with it.
     let loss = state.history.back().and_then(|record| record.may_have_lost_bytes);
     Some(
@@ -291,8 +291,8 @@ fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stag
     let granted = state.history.back().filter(|record| {
         record.holder == watched.to && (record.epoch > watched.epoch || record.cause == Cause::ManualFailover)
     });
-    if let Some(record) = granted {
-        return Some(stage_after_grant(state, watched, &record.why));
+    if granted.is_some() {
+        return Some(stage_after_grant(state, watched));
     }
     if state.epoch > watched.epoch {
         let holder = state.holder.map(|node| state.name_of(node)).unwrap_or_default();
@@ -307,7 +307,7 @@ fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stag
 
 /// Returns the stage after the target was chosen as primary (granted an epoch). The request is finished once it accepts
 /// writes.
-fn stage_after_grant(state: &ClusterState, watched: &WatchedRequest, why: &str) -> Stage {
+fn stage_after_grant(state: &ClusterState, watched: &WatchedRequest) -> Stage {
     let to = state.name_of(watched.to);
     // The new primary's `promotion` is recorded when it is complete.
     let accepts_writes = state
@@ -315,8 +315,10 @@ fn stage_after_grant(state: &ClusterState, watched: &WatchedRequest, why: &str) 
         .is_some_and(|promotion| promotion.epoch == state.epoch);
     if state.holder != Some(watched.to) {
         let holder = state.holder.map(|node| state.name_of(node)).unwrap_or_default();
+        let why = state.history.back().map(|latest| format!(": {}", latest.why));
         return Phase::Failed.with(format!(
-            "{to} was granted an epoch, but {holder} has since replaced it: {why}"
+            "{to} was granted an epoch, but {holder} has since replaced it{}",
+            why.unwrap_or_default()
         ));
     }
     if accepts_writes {

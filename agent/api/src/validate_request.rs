@@ -56,10 +56,14 @@ pub(super) async fn switchover_target(
     };
     let mut state = consensus.state();
     if state.holder.is_none() {
+        let hint = match state.following {
+            Some(_) => "This is a standby cluster. To give it a primary, run \"pgctl site promote\".",
+            None => "Run \"pgctl explain\" to see why.",
+        };
         return Err(errors::conflict(
             "no-primary",
             "cannot switch over: the cluster has no primary",
-            "Run \"pgctl explain\" to see why.",
+            hint,
         ));
     }
     let named = (!to.is_empty()).then(|| member(&state, to)).transpose()?;

@@ -155,7 +155,7 @@ fn cluster_facts(cluster: &Cluster) -> Vec<Fact> {
         // A standby cluster has no timeline of its own.
         fact(
             "timeline",
-            or_dash(Some(cluster.timeline).filter(|timeline| *timeline != 0)),
+            or_dash(Some(cluster.timeline).filter(|timeline| *timeline != 0 && cluster.site.is_none())),
         ),
         fact("system id", text_or_dash(&cluster.system_id)),
         fact("Raft leader", text_or_dash(&cluster.raft_leader)),

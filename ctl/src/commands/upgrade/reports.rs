@@ -16,9 +16,9 @@ pub(super) fn print_cutover_result(
     if format == Format::Json {
         return output::json(state);
     }
-    let pause = state
-        .pause_ms
-        .map_or_else(String::new, |pause| format!(" (write downtime: {pause} ms)"));
+    let pause = state.pause_ms.map_or_else(String::new, |pause| {
+        format!(" (clients were rejected for {pause} ms)")
+    });
     output::line(format!("{message}{pause}"))?;
     match state.note.as_str() {
         "" => Ok(()),
