@@ -13,6 +13,7 @@ use super::scheduled_jobs::{self, JobResult};
 use super::{
     Archive, restore::restore_in_place, schedule, wal::discarded_wal, wal::local_wal, wal::ready_queue,
 };
+use agent_core::api_states::{BackupPhase, DrillPhase};
 use agent_core::cluster::JobKind;
 use agent_ports::Consensus;
 use agent_ports::grpc_error::refuse;
@@ -65,7 +66,7 @@ impl ArchiveService {
         }
         let (sender, receiver) = mpsc::channel(1);
         let accepted = BackupProgress {
-            phase: "ordered".to_owned(),
+            phase: BackupPhase::Queued.name().to_owned(),
             ..BackupProgress::default()
         };
         // The channel has capacity for this message.
@@ -339,9 +340,9 @@ impl ArchiveRpc for ArchiveService {
         let handle = archive.jobs.handle().cloned();
         let handle = handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))?;
         handle.spawn(async move {
-            let phase = |name: &str| {
+            let report_phase = |phase: DrillPhase| {
                 let progress = DrillProgress {
-                    phase: name.to_owned(),
+                    phase: phase.name().to_owned(),
                     elapsed_ms: elapsed(),
                     outcome: None,
                     ..Default::default()
@@ -355,7 +356,7 @@ impl ArchiveRpc for ArchiveService {
                 repositories: &rotation,
             };
             let result = tokio::select! {
-                result = drill::run(&archive, consensus.as_ref(), &id, scope, phase) => result,
+                result = drill::run(&archive, consensus.as_ref(), &id, scope, report_phase) => result,
                 () = sender.closed() => return,
             };
             if result.succeeded {
@@ -367,9 +368,13 @@ impl ArchiveRpc for ArchiveService {
                 let began = result.began_unix_ms;
                 scheduled_jobs::record_manual_job(&consensus, JobKind::Drill, &id, done, began).await;
             }
-            let phase = if result.succeeded { "done" } else { "failed" };
+            let phase = if result.succeeded {
+                DrillPhase::Done
+            } else {
+                DrillPhase::Failed
+            };
             let last = DrillProgress {
-                phase: phase.to_owned(),
+                phase: phase.name().to_owned(),
                 elapsed_ms: elapsed(),
                 outcome: Some(result.into()),
                 ..Default::default()

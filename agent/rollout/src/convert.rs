@@ -5,6 +5,7 @@
 //! the current activity, and the class `"outside"` is a statement that must run outside a transaction.
 
 use super::step_status::StepStatus;
+use agent_core::api_states::StepProgress;
 use agent_core::cluster::{
     CancelFilter, PastRollout, Rollout, RolloutLimits, RolloutPhase, RolloutPlan, RolloutStep, StepClass,
 };
@@ -138,14 +139,14 @@ pub(super) fn rollout(rollout: &Rollout) -> wire::RolloutState {
         let intent = rollout.intent.filter(|intent| intent.step as usize == number);
         let report = done.cloned().unwrap_or_default();
         let state = match (done, intent) {
-            (Some(_), _) => "done",
-            (None, Some(_)) => "begun",
-            (None, None) => "waiting",
+            (Some(_), _) => StepProgress::Done,
+            (None, Some(_)) => StepProgress::Begun,
+            (None, None) => StepProgress::Waiting,
         };
         wire::StepState {
             title: step.title(),
             class: class_name(&step.class).to_owned(),
-            state: state.to_owned(),
+            state: state.name().to_owned(),
             attempts: intent.map_or(0, |intent| intent.attempt),
             took_ms: report.took_ms,
             stall_ms: report.stall_ms,

@@ -200,7 +200,7 @@ pub(super) async fn run_device_request(node: &Node, target: NodeId, request: Dev
                 }
             }
             FenceReply {
-                power: power_name(power).to_owned(),
+                power: power.name().to_owned(),
                 device: device_result.device,
                 output: device_result.output,
                 error,
@@ -212,13 +212,6 @@ pub(super) async fn run_device_request(node: &Node, target: NodeId, request: Dev
             elapsed_ms,
             ..FenceReply::default()
         },
-    }
-}
-
-fn power_name(power: Power) -> &'static str {
-    match power {
-        Power::On => "on",
-        Power::Off => "off",
     }
 }
 

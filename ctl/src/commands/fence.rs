@@ -10,6 +10,7 @@ use crate::failure::Failure;
 use crate::output::{self, Format, confirm, text_or_dash};
 use crate::session::{Client, Intent, Session};
 use crate::wall_time::format_duration;
+use agent_core::api_states::Power;
 use clap::Subcommand;
 use proto::control::{
     ConfirmOffRequest, FenceNodeRequest, FenceTest, FenceTestResult, GetSettingsRequest, TestFenceRequest,
@@ -227,8 +228,10 @@ fn check_test_results(test: &FenceTest, off: bool) -> Result<(), Failure> {
             hint: hint.to_owned(),
         })
     };
-    let turned_off = test.turned_off.as_ref();
-    if off && turned_off.is_none_or(|result| !result.error.is_empty() || result.power != "off") {
+    let confirms_off = |result: &FenceTestResult| {
+        result.error.is_empty() && Power::from_name(&result.power) == Some(Power::Off)
+    };
+    if off && !test.turned_off.as_ref().is_some_and(confirms_off) {
         return refuse(
             "not-turned-off",
             format!("could not power off the machine of node \"{node}\""),

@@ -21,9 +21,11 @@
 //! * [`outage_risks`]: conditions of a working node that end in an outage
 //! * [`shared_config`]: the keys of `node.toml` that must be equal between nodes
 //! * [`rollout`]: the next step of a schema change
+//! * [`api_states`]: the states that only the API reports
 //! * [`reason`]: the check results that explain a decision
 #![forbid(unsafe_code)]
 
+pub mod api_states;
 pub mod backup_node;
 pub mod catalog;
 pub mod cluster;

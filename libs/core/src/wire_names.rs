@@ -31,6 +31,7 @@ pub(crate) use wire_names;
 
 #[cfg(test)]
 mod tests {
+    use crate::api_states::{BackupPhase, CheckVerdict, DrillPhase, Power, StepProgress};
     use crate::cluster::{
         JobKind, MemberKind, RestorePhase, RolloutPhase, SitePhase, SyncMode, UpgradePhase, UpgradeRequest,
     };
@@ -54,6 +55,7 @@ mod tests {
             FenceLayerState,
             WatchdogState
         );
+        check!(BackupPhase, CheckVerdict, DrillPhase, Power, StepProgress);
         check!(
             JobKind,
             RestorePhase,

@@ -12,6 +12,7 @@ use crate::backup::archiving::{self, StallTimer};
 use crate::backup::backup_wal_wait::{self, BackupWalStatus};
 use crate::backup::error::{BackupError, Busy, SwitchWalError};
 use crate::backup::incremental::{self, BackupScope};
+use agent_core::api_states::BackupPhase;
 use agent_core::cluster::{EventKind, JobKind, JobOutcome, Rejected};
 use agent_ports::PortError;
 use agent_ports::wall_time::stamp;
@@ -105,7 +106,7 @@ pub(crate) async fn run_scheduled(
 ) -> Result<(String, String), BackupError> {
     archiving::require_enabled(&archive).await?;
     let (progress_sender, receiver) = watch::channel(BackupProgress {
-        phase: "copying".to_owned(),
+        phase: BackupPhase::Copying.name().to_owned(),
         ..BackupProgress::default()
     });
     archive.backups.join_or_begin(&id, || receiver)?;
@@ -149,7 +150,7 @@ pub(crate) fn begin(
     resume: bool,
 ) -> watch::Receiver<BackupProgress> {
     let (progress_sender, receiver) = watch::channel(BackupProgress {
-        phase: "copying".to_owned(),
+        phase: BackupPhase::Copying.name().to_owned(),
         ..BackupProgress::default()
     });
     let (archive, id) = (Arc::clone(archive), id.to_owned());
@@ -244,7 +245,7 @@ impl BackupJob {
                     .await?
             }
         };
-        self.update_progress(|progress| "waiting-for-wal".clone_into(&mut progress.phase));
+        self.update_progress(|progress| BackupPhase::WaitingForWal.name().clone_into(&mut progress.phase));
         self.wait_for_wal(&repositories, &incarnation, &entry).await?;
         Ok(entry)
     }
@@ -447,7 +448,7 @@ impl BackupJob {
                     stored = entry.stored_bytes,
                     "base backup completed"
                 );
-                "done".clone_into(&mut progress.phase);
+                BackupPhase::Done.name().clone_into(&mut progress.phase);
                 progress.message = String::new();
                 progress.outcome = Some(BackupOutcome {
                     succeeded: true,
@@ -464,7 +465,7 @@ impl BackupJob {
             }
             Err(error) => {
                 tracing::error!(backup = self.id, %error, "base backup failed");
-                "failed".clone_into(&mut progress.phase);
+                BackupPhase::Failed.name().clone_into(&mut progress.phase);
                 progress.message = error.to_string();
                 progress.outcome = Some(BackupOutcome {
                     succeeded: false,

@@ -10,6 +10,7 @@ use crate::compare::remote::Readings;
 use crate::compare::replica::Replica;
 use crate::compare::report::Findings;
 use crate::compare::server::Server;
+use agent_core::api_states::DrillPhase;
 use agent_core::cluster::{ClusterState, TablePosition};
 use pg_formats::Lsn;
 use repository::{Inventory, RecoverySetup, RecoveryTarget, RestorePlan, inventory, plan, usable_backups};
@@ -87,7 +88,7 @@ pub(super) async fn recover(
     archive: &Archive,
     reference: Option<Result<Reference, CompareError>>,
     start: Findings,
-    on_phase: impl Fn(&str),
+    on_phase: impl Fn(DrillPhase),
 ) -> Result<Recovered, DrillError> {
     let findings = match reference {
         None => None,
@@ -95,7 +96,7 @@ pub(super) async fn recover(
         Some(Ok(reference)) => {
             let paused = wait_for_pause(temp_server, archive.source.as_ref(), reference.lsn).await?;
             if let Some(paused) = paused {
-                on_phase("comparing");
+                on_phase(DrillPhase::Comparing);
                 return compare_and_resume(temp_server, archive, &paused, reference, start).await;
             }
             Some(start.failed(&CompareError::NotReplayed(reference.lsn)))

@@ -18,6 +18,7 @@ pub(super) mod temp_server_client;
 pub(crate) use result::{DrillResult, FailedDrill};
 
 use super::Archive;
+use agent_core::api_states::DrillPhase;
 use agent_core::cluster::{ClusterState, DrilledBackup, JobKind};
 use agent_ports::Consensus;
 use agent_ports::wall_time::stamp;
@@ -86,7 +87,7 @@ pub(super) async fn run(
     consensus: &dyn Consensus,
     id: &str,
     scope: DrillScope<'_>,
-    on_phase: impl Fn(&str),
+    on_phase: impl Fn(DrillPhase),
 ) -> DrillResult {
     let mut result = DrillResult {
         id: id.to_owned(),

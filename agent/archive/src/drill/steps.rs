@@ -9,6 +9,7 @@ use crate::Archive;
 use crate::compare::report::{DIFFERENT, Findings, Subject};
 use crate::disk_space::free_bytes;
 use crate::wal::command;
+use agent_core::api_states::DrillPhase;
 use agent_ports::Consensus;
 use pg_formats::Lsn;
 use repository::{
@@ -47,7 +48,7 @@ pub(super) async fn execute(
     source: &Source,
     lock: OwnedMutexGuard<()>,
     result: &mut DrillResult,
-    on_phase: impl Fn(&str),
+    on_phase: impl Fn(DrillPhase),
 ) -> Result<(), DrillError> {
     let choice = choose_backup(source, scope.which, result).await?;
     let (backup, mut required_lsn) = (&choice.backup, choice.required_lsn);
@@ -74,7 +75,7 @@ pub(super) async fn execute(
     check_free_space(&setup, chain_bytes.max(backup.source_bytes()))?;
     let (_, tablespaces) = restored_sizes(&backup_chain);
     let mappings = temp_server.tablespace_mappings(&tablespaces)?;
-    on_phase("restoring");
+    on_phase(DrillPhase::Restoring);
     restore(archive, &source.repository, backup, &data, &mappings, result).await?;
 
     // Read the primary's tables, and recover to their position. If that fails, recover to the end of the archive.
@@ -86,7 +87,7 @@ pub(super) async fn execute(
     let start = Findings::continuing(&state, &subject);
     let mut reference = None;
     if scope.compares {
-        on_phase("comparing");
+        on_phase(DrillPhase::Comparing);
         reference = Some(read_primary(archive, &state, &setup, start.from).await);
     }
     let settings = if let Some(Ok(reference)) = &reference {
@@ -101,7 +102,7 @@ pub(super) async fn execute(
     temp_server.configure()?;
     setup.configure(&pgctl, None, settings)?;
 
-    on_phase("recovering");
+    on_phase(DrillPhase::Recovering);
     let begun = Instant::now();
     // Give the recovering server access to the WAL that it needs.
     setup.hand_over().await?;
@@ -116,7 +117,7 @@ pub(super) async fn execute(
         }
     }
 
-    on_phase("checking");
+    on_phase(DrillPhase::Checking);
     let begun = Instant::now();
     let reached = checks::check_position(&recovered.server, &plan, required_lsn, result).await?;
     checks::check_data(archive, &temp_server, &recovered.server, reached, result).await?;

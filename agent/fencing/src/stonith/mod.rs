@@ -14,15 +14,10 @@ mod tests;
 use crate::{FenceDevice, FenceMethod};
 use std::time::{Duration, Instant};
 
+pub use agent_core::api_states::Power;
+
 /// The delay between status queries while waiting for the machine to be off.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// A machine's power state, as reported by a device.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Power {
-    On,
-    Off,
-}
 
 /// The result of one request to a device.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! Turns the findings of a check into its entry in the output of `pgctl upgrade plan`. The entry's released field names
 //! are `found` for the findings and `next` for the hint.
 
+use agent_core::api_states::CheckVerdict;
 use agent_core::catalog::Entry;
 use proto::upgrade::Check;
 
@@ -17,11 +18,11 @@ pub(crate) enum Severity {
 }
 
 /// Builds the result of a check, which passes if `found` is empty.
-pub(crate) fn check_result(entry: &Entry, verdict: Severity, mut found: Vec<String>) -> Check {
-    let verdict = match verdict {
-        _ if found.is_empty() => "pass",
-        Severity::Warn => "warn",
-        Severity::Block => "block",
+pub(crate) fn check_result(entry: &Entry, severity: Severity, mut found: Vec<String>) -> Check {
+    let verdict = match severity {
+        _ if found.is_empty() => CheckVerdict::Pass,
+        Severity::Warn => CheckVerdict::Warn,
+        Severity::Block => CheckVerdict::Block,
     };
     if found.len() > MAX_FINDINGS {
         let more = found.len() - MAX_FINDINGS;
@@ -30,7 +31,7 @@ pub(crate) fn check_result(entry: &Entry, verdict: Severity, mut found: Vec<Stri
     }
     Check {
         id: entry.id.to_owned(),
-        verdict: verdict.to_owned(),
+        verdict: verdict.name().to_owned(),
         title: entry.summary.to_owned(),
         next: if found.is_empty() {
             String::new()

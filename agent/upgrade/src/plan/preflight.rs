@@ -1,6 +1,7 @@
 //! Keeps the `Start` RPC from beginning an upgrade that the checks of the `Plan` RPC would block, whichever client
 //! sends it.
 
+use agent_core::api_states::CheckVerdict;
 use agent_ports::grpc_error::refuse;
 use parking_lot::Mutex;
 use proto::upgrade::{PlanReply, PlanRequest};
@@ -31,7 +32,10 @@ impl PassedPlan {
 }
 
 pub(crate) fn reject_blocked(reply: &PlanReply) -> Result<(), Status> {
-    let blocking = reply.checks.iter().filter(|check| check.verdict == "block");
+    let blocking = reply
+        .checks
+        .iter()
+        .filter(|check| CheckVerdict::parse(&check.verdict) == CheckVerdict::Block);
     let ids: Vec<&str> = blocking.map(|check| check.id.as_str()).collect();
     if ids.is_empty() {
         return Ok(());

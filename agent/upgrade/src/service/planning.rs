@@ -8,6 +8,7 @@ use crate::plan::method::Method;
 use crate::plan::preflight::reject_blocked;
 use crate::plan::transfer_mode::parse_transfer;
 use crate::primary::connect;
+use agent_core::api_states::CheckVerdict;
 use agent_core::catalog::plan::{DATA_VOLUME, NEW_VERSION};
 use agent_core::cluster::ClusterState;
 use agent_ports::grpc_error::refuse;
@@ -143,6 +144,9 @@ impl UpgradeService {
 
 /// Whether a temporary server of the new version can run: its binaries exist, and it would be on the data volume.
 fn allows_rehearsal(reply: &wire::PlanReply) -> bool {
-    let mut blockers = reply.checks.iter().filter(|check| check.verdict == "block");
+    let mut blockers = reply
+        .checks
+        .iter()
+        .filter(|check| CheckVerdict::parse(&check.verdict) == CheckVerdict::Block);
     !blockers.any(|check| check.id == NEW_VERSION.id || check.id == DATA_VOLUME.id)
 }

@@ -12,6 +12,7 @@ use crate::output::{self, Format, bytes};
 use crate::progress::{self, LOG_INTERVAL};
 use crate::quantity::quantity;
 use crate::wall_time::format_duration;
+use agent_core::api_states::BackupPhase;
 use proto::archive::{BackupOutcome, BackupProgress, CreateBackupRequest};
 use serde::Serialize;
 use std::io::IsTerminal;
@@ -106,7 +107,7 @@ async fn follow(
     }
     let mut logged = Logged::default();
     while let Some(progress) = stream.message().await.map_err(to_failure)? {
-        if progress.phase == "ordered" {
+        if BackupPhase::from_name(&progress.phase) == Some(BackupPhase::Queued) {
             return Ok(None);
         }
         print_progress(&progress, &mut logged);
@@ -137,10 +138,14 @@ struct Logged {
     elapsed: Duration,
 }
 
+fn is_copying(backup: &BackupProgress) -> bool {
+    BackupPhase::from_name(&backup.phase) == Some(BackupPhase::Copying)
+}
+
 /// Describes how far the backup has come. An agent reports no total before it has listed the files, or if it is older.
 fn describe(backup: &BackupProgress) -> String {
     let stored = bytes(backup.stored_bytes);
-    let Some(total) = backup.total_bytes.filter(|_| backup.phase == "copying") else {
+    let Some(total) = backup.total_bytes.filter(|_| is_copying(backup)) else {
         let elapsed = format_duration(backup.elapsed_ms);
         return format!("{} ({stored} stored), {elapsed}", bytes(backup.bytes));
     };
@@ -172,7 +177,7 @@ fn print_progress(backup: &BackupProgress, logged: &mut Logged) {
         logged.message.clone_from(&backup.message);
     }
     let elapsed = Duration::from_millis(backup.elapsed_ms);
-    if phase == "copying" && elapsed >= logged.elapsed + LOG_INTERVAL {
+    if is_copying(backup) && elapsed >= logged.elapsed + LOG_INTERVAL {
         eprintln!("{phase}: {}", describe(backup));
         logged.elapsed = elapsed;
     }

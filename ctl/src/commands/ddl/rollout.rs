@@ -11,6 +11,7 @@ use crate::output::{self, Format};
 use crate::preflight::{Consent, Preflight, Unattended};
 use crate::session::{Intent, Session};
 use crate::wall_time::{format_duration, utc};
+use agent_core::api_states::StepProgress;
 use agent_core::cluster::RolloutPhase;
 use proto::rollout::{DirectRequest, HistoryRequest, Limits, RolloutState, Status, StepState};
 use std::time::{Duration, Instant};
@@ -19,6 +20,10 @@ use std::time::{Duration, Instant};
 /// `aborting`.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
 const ABORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+fn is_done(step: &StepState) -> bool {
+    StepProgress::from_name(&step.state) == Some(StepProgress::Done)
+}
 
 /// Show the current or most recent rollout
 #[derive(Debug, clap::Args)]
@@ -111,7 +116,7 @@ pub async fn abort(globals: &Globals, args: &AbortArgs) -> Result<(), Failure> {
                 .steps
                 .iter()
                 .rev()
-                .filter(|step| args.undo && step.state == "done");
+                .filter(|step| args.undo && is_done(step));
             preflight = preflight
                 .database(&rollout.database)
                 .change("abort", format!("rollout {:?}", rollout.name))
@@ -204,7 +209,7 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
     // Print one row per step. The duration, the number of attempts to get the locks, and the stall are shown only for
     // finished steps.
     let rows = rollout.steps.iter().enumerate().map(|(number, step)| {
-        let done = step.state == "done";
+        let done = is_done(step);
         let if_done = |text: String| output::or_dash(done.then_some(text));
         vec![
             (number + 1).to_string(),
@@ -263,7 +268,7 @@ pub fn progress_line(status: &Status) -> String {
     let Some(rollout) = &status.rollout else {
         return "no rollout".to_owned();
     };
-    let done = rollout.steps.iter().filter(|step| step.state == "done").count();
+    let done = rollout.steps.iter().filter(|step| is_done(step)).count();
     let mut line = format!("{done}/{} {}", rollout.steps.len(), rollout.phase);
     if !rollout.message.is_empty() {
         line.push_str(&format!(": {}", rollout.message));

@@ -8,6 +8,7 @@ use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format};
 use crate::session::{Intent, NO_TIMEOUT};
+use agent_core::api_states::CheckVerdict;
 use proto::upgrade::{Check, PlanReply, PlanRequest, SuggestedStatement};
 use serde::Serialize;
 
@@ -65,7 +66,10 @@ struct Plan {
 
 impl Plan {
     fn blockers(&self) -> impl Iterator<Item = &Check> {
-        self.reply.checks.iter().filter(|check| check.verdict == "block")
+        self.reply
+            .checks
+            .iter()
+            .filter(|check| CheckVerdict::parse(&check.verdict) == CheckVerdict::Block)
     }
 
     fn is_blocked(&self) -> bool {
@@ -223,7 +227,7 @@ fn lines(to: u32, plan: &Plan) -> Vec<String> {
     )];
     // What needs attention comes last, so that it stays on the screen.
     let mut checks: Vec<&Check> = reply.checks.iter().collect();
-    checks.sort_by_key(|check| (check.verdict != "pass", check.verdict == "block"));
+    checks.sort_by_key(|check| CheckVerdict::parse(&check.verdict));
     for check in checks {
         lines.push(format!("{:<5}  {}", check.verdict.to_uppercase(), check.title));
         lines.extend(

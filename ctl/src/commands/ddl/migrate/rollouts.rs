@@ -7,6 +7,7 @@ use super::{Run, directory};
 use crate::failure::Failure;
 use crate::output::confirm;
 use crate::session::{Intent, Session};
+use agent_core::api_states::StepProgress;
 use agent_core::cluster::RolloutPhase;
 use ddl::migrate::{CONCURRENT_CHANGE, File, Series, State};
 use ddl::plan::Step;
@@ -43,7 +44,11 @@ fn has_no_effect(rollout: &RolloutState) -> bool {
             .steps
             .iter()
             .skip(1)
-            .all(|step| step.state == "waiting" || step.state == "begun" && step.class == "create-index")
+            .all(|step| match StepProgress::from_name(&step.state) {
+                Some(StepProgress::Waiting) => true,
+                Some(StepProgress::Begun) => step.class == "create-index",
+                Some(StepProgress::Done) | None => false,
+            })
 }
 
 fn partly_applied(rollout: &RolloutState) -> Failure {
