@@ -126,12 +126,11 @@ fn reject_tablespaces_of_other_data_directories(
 ) -> Result<(), Failure> {
     // The directory has not been copied or renamed if its `hba_file` setting still points into it.
     let own_file = into.canonicalize().unwrap_or_default().join("pg_hba.conf");
-    let setting = format!(
-        "hba_file = {}",
-        pg_quote::setting(&own_file.display().to_string())
-    );
-    let has_setting =
-        |name| limits::read_to_string(into.join(name)).is_ok_and(|text| text.contains(&setting));
+    let has_setting = |name| {
+        let lines = pg_conf_files::setting_lines(&into.join(name));
+        let last = lines.iter().rfind(|line| line.name == "hba_file");
+        last.is_some_and(|line| Path::new(&line.value) == own_file)
+    };
     let owns_its_tablespaces = repository::is_interrupted(into)
         || ["pgctl.conf", "postgresql.auto.conf"]
             .into_iter()
