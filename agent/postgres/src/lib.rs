@@ -20,6 +20,7 @@ mod major_upgrade;
 mod processes;
 mod readiness;
 mod replication;
+mod scratch_dir;
 mod server;
 mod sql;
 mod wal;

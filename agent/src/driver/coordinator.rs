@@ -2,24 +2,20 @@
 //! updates the coordinator's memory from the nodes' reports. The leader then calls the pure function `decide`, and
 //! executes the actions that it returns.
 //!
-//! Most actions belong to a failover, which ends an epoch, the numbered period in which one node (the `holder`) holds
-//! the lease and may be primary (see "The lease" in `docs/safety.md`):
-//!
-//! * With each lease renewal, a voter promises to support no new primary for a fixed time. The coordinator first asks
-//!   how long each voter is still bound by that promise (`AskBound`). In names, `bound` is this remaining time. A fence
-//!   receipt, which confirms that the old primary has stopped, ends the promise early.
-//! * It then asks the members to release the old epoch (`AskRelease`). Each first records a pledge on disk that it will
-//!   never support that epoch again, and replies with a `Release` that has its WAL position. A `ReleaseRound` collects
-//!   these replies in `released`, and lists the members that have yet to answer in `pending`.
+//! Most actions belong to a failover, which ends an epoch, the numbered period in which one node holds the lease and may
+//! be primary (see "The lease" in `docs/safety.md`). A failover first waits for the voters' `promises` to end, and then
+//! collects the members' `releases` of the old epoch.
+
+mod promises;
+mod releases;
 
 use super::node::Node;
-use super::peers::{PeerError, Peers, call_with_timeout, envelope};
+use super::peers::Peers;
 use super::retry_log::warn_if;
-use super::supervision::release::{PledgeRequest, ReleaseError, ReleaseOutcome, release};
-use agent_core::cluster::{ClusterState, Release};
-use agent_core::ids::{DataId, Epoch, NodeId};
+use super::supervision::release::PledgeRequest;
+use agent_core::cluster::{ClusterState, Command};
+use agent_core::ids::{Epoch, NodeId};
 use agent_core::reason::Reason;
-use agent_core::view::FenceReceipt;
 use agent_decide::cluster::{
     Blocker, ClusterAction, CoordinatorMemory, CoordinatorView, Memory, OutageLog, PRIMARY_HEALTHY_RULE,
     PrimaryWalReport, blocker, decide,
@@ -27,13 +23,8 @@ use agent_decide::cluster::{
 use agent_ports::trace::Traced;
 use agent_ports::wall_time::stamp as wall;
 use agent_ports::{Consensus, ProposeError};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use parking_lot::{Mutex, MutexGuard};
-use pg_formats::{Lsn, Position, TimelineId};
-use proto::supervision::{BoundRequest, ReleaseRequest, release_reply};
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -44,10 +35,6 @@ const FOLLOWER_INTERVAL: Duration = Duration::from_millis(100);
 /// The leader's poll interval, and the longer one used while the lease holder is healthy.
 const LEADER_INTERVAL: Duration = Duration::from_millis(50);
 const HEALTHY_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a voter may take to report the remaining time of its promise.
-const BOUND_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long a member may take to pledge and disconnect its standby.
-const RELEASE_TIMEOUT: Duration = Duration::from_millis(3_000);
 /// The timeout of one Raft proposal.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Without a primary for this long, the blocking check is logged as a warning.
@@ -70,6 +57,13 @@ pub(super) struct CoordinatorState {
     /// The ID of the rule that made the last decision.
     rule: String,
     outage_log: OutageLog,
+}
+
+/// What the loop's previous iteration knew about the Raft leader.
+#[derive(Default)]
+struct Leadership {
+    was_leader: bool,
+    last_known_leader: Option<NodeId>,
 }
 
 impl Coordinator {
@@ -106,34 +100,17 @@ impl Coordinator {
     pub async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let mut state = self.consensus().watch();
         let mut reports = self.node.reports.watch();
-        // The last known Raft leader is needed when this node takes over from it.
-        let (me, mut was_leader, mut last_known_leader) = (self.node.id(), false, None);
+        let mut leadership = Leadership::default();
         loop {
             let current = state.borrow_and_update().clone();
             reports.borrow_and_update();
             self.update_memory(&current);
-            let is_leader = self.consensus().leads();
-            if is_leader {
-                // Record this node as the leader. If it has just taken over, tell the memory from whom.
-                if let Some(previous) = last_known_leader.replace(me).filter(|_| !was_leader) {
-                    self.lock_inner()
-                        .memory
-                        .on_leader_change(previous, &current, me, self.node.clock.now());
-                }
-                self.decide_and_execute(&current).await;
+            let pause = if self.consensus().leads() {
+                self.lead(&current, &mut leadership).await;
+                self.leader_sleep_duration(&current)
             } else {
-                last_known_leader = self
-                    .consensus()
-                    .raft_leader()
-                    .filter(|node| *node != me)
-                    .or(last_known_leader);
-                self.discard_failover_progress();
-                self.log_outage(self.blocker_on_follower(&current));
-            }
-            was_leader = is_leader;
-            let pause = match is_leader {
-                true => self.sleep_duration(&current),
-                false => self.follower_sleep_duration(&current),
+                self.follow(&current, &mut leadership);
+                self.follower_sleep_duration(&current)
             };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
@@ -144,28 +121,58 @@ impl Coordinator {
         }
     }
 
+    /// One iteration on the Raft leader.
+    async fn lead(self: &Arc<Self>, state: &ClusterState, leadership: &mut Leadership) {
+        let me = self.node.id();
+        if let Some(previous) = leadership.last_known_leader.filter(|_| !leadership.was_leader) {
+            let now = self.node.clock.now();
+            self.lock_inner()
+                .memory
+                .on_leader_change(previous, state, me, now);
+        }
+        *leadership = Leadership {
+            was_leader: true,
+            last_known_leader: Some(me),
+        };
+        self.decide_and_execute(state).await;
+    }
+
+    /// One iteration on any other node.
+    fn follow(&self, state: &ClusterState, leadership: &mut Leadership) {
+        leadership.was_leader = false;
+        leadership.last_known_leader = self.other_leader().or(leadership.last_known_leader);
+        self.discard_failover_progress();
+        self.log_outage(self.blocker_on_follower(state));
+    }
+
+    /// Returns the Raft leader, if it is known and another node.
+    fn other_leader(&self) -> Option<NodeId> {
+        let leader = self.consensus().raft_leader();
+        leader.filter(|leader| *leader != self.node.id())
+    }
+
+    /// Returns for how long this node's promise keeps it from supporting a new primary, without a fence receipt.
+    fn promise_remaining(&self, state: &ClusterState) -> Duration {
+        self.node.lease.bound_for(state.epoch.next(), None)
+    }
+
     /// Returns how long a follower sleeps unless a report wakes it. While another node leads, there is no hurry until
     /// this node's promise runs out: a failover before that needs a fence receipt, which arrives in a report.
     fn follower_sleep_duration(&self, state: &ClusterState) -> Duration {
-        let has_other_leader = self
-            .consensus()
-            .raft_leader()
-            .is_some_and(|leader| leader != self.node.id());
-        if !has_other_leader || state.switchover.is_some() {
+        if self.other_leader().is_none() || state.switchover.is_some() {
             return FOLLOWER_INTERVAL;
         }
-        (self.node.lease.bound_for(state.epoch.next(), None) / 2).max(FOLLOWER_INTERVAL)
+        (self.promise_remaining(state) / 2).max(FOLLOWER_INTERVAL)
     }
 
     /// Returns how long the leader sleeps. The loop wakes no later than the expiration of this node's own promise.
-    fn sleep_duration(&self, state: &ClusterState) -> Duration {
+    fn leader_sleep_duration(&self, state: &ClusterState) -> Duration {
         let longest = if self.lock_inner().rule == PRIMARY_HEALTHY_RULE {
             HEALTHY_INTERVAL
         } else {
             LEADER_INTERVAL
         };
-        // The promise is evaluated without a fence receipt (`None`). Zero means that it has expired.
-        let promise_remaining = self.node.lease.bound_for(state.epoch.next(), None);
+        let promise_remaining = self.promise_remaining(state);
         if promise_remaining.is_zero() {
             LEADER_INTERVAL
         } else {
@@ -192,11 +199,8 @@ impl Coordinator {
 
     /// Returns why there is no primary, if no Raft leader can log that.
     fn blocker_on_follower(&self, state: &ClusterState) -> Option<Blocker> {
-        let has_leader = self
-            .consensus()
-            .raft_leader()
-            .is_some_and(|leader| leader != self.node.id());
-        let is_bound = !self.node.lease.bound_for(state.epoch.next(), None).is_zero();
+        let has_leader = self.other_leader().is_some();
+        let is_bound = !self.promise_remaining(state).is_zero();
         let expects_primary = state.holder.is_some() && state.voters.votes(self.node.id());
         (expects_primary && !has_leader && !is_bound).then(Blocker::no_raft_leader)
     }
@@ -249,22 +253,7 @@ impl Coordinator {
         }
         for action in decision.actions {
             match action {
-                ClusterAction::Propose(command) => {
-                    let json = serde_json::to_value(&command).unwrap_or_default();
-                    // In a command's stored format, the JSON field `do` holds its kind.
-                    let command_name = json.get("do").and_then(serde_json::Value::as_str);
-                    if let Err(error) = self
-                        .consensus()
-                        .propose(command, PROPOSAL_TIMEOUT)
-                        .detail("commit a decision")
-                        .await
-                    {
-                        // The state changed after the decision, or the agent is stopping.
-                        let routine =
-                            matches!(error, ProposeError::Rejected(_) | ProposeError::Stopped { .. });
-                        warn_if!(!routine, %error, command = command_name, "could not commit a decision");
-                    }
-                }
+                ClusterAction::Propose(command) => self.propose(command).await,
                 ClusterAction::AskBound { next, receipt } => self.query_promises(state, next, receipt).await,
                 ClusterAction::AskRelease {
                     epoch,
@@ -290,170 +279,16 @@ impl Coordinator {
         }
     }
 
-    /// Asks the voters how long their promises still keep them from supporting epoch `next`.
-    async fn query_promises(
-        self: &Arc<Self>,
-        state: &ClusterState,
-        next: Epoch,
-        receipt: Option<FenceReceipt>,
-    ) {
-        let own_remaining = self.node.lease.bound_for(next, receipt.as_ref());
-        self.record_promise(self.node.id(), next, own_remaining);
-        let others = state
-            .voters
-            .all()
-            .into_iter()
-            .filter(|node| *node != self.node.id());
-        let mut queries: FuturesUnordered<_> = others
-            .map(|node| self.query_promise(state, node, next, receipt))
-            .collect();
-        // A dead voter never answers, so stop as soon as a majority is no longer bound by a promise.
-        let mut unbound_voters: BTreeSet<NodeId> = own_remaining
-            .is_zero()
-            .then(|| self.node.id())
-            .into_iter()
-            .collect();
-        while !state.voters.is_majority(&unbound_voters)
-            && let Some(answer) = queries.next().await
-        {
-            unbound_voters.extend(answer);
+    async fn propose(&self, command: Command) {
+        let json = serde_json::to_value(&command).unwrap_or_default();
+        // In a command's stored format, the JSON field `do` holds its kind.
+        let command_name = json.get("do").and_then(serde_json::Value::as_str);
+        let proposal = self.consensus().propose(command, PROPOSAL_TIMEOUT);
+        if let Err(error) = proposal.detail("commit a decision").await {
+            // The state changed after the decision, or the agent is stopping.
+            let routine = matches!(error, ProposeError::Rejected(_) | ProposeError::Stopped { .. });
+            warn_if!(!routine, %error, command = command_name, "could not commit a decision");
         }
-        // Wake the loop to evaluate the replies immediately.
-        self.node.reports.notify_watchers();
-    }
-
-    /// Asks the voter `node` how long its promise still lasts, and records the answer. Returns `node` if the promise
-    /// has ended.
-    async fn query_promise(
-        &self,
-        state: &ClusterState,
-        node: NodeId,
-        next: Epoch,
-        receipt: Option<FenceReceipt>,
-    ) -> Option<NodeId> {
-        let mut client = self.peers.client(state, node)?;
-        let request = BoundRequest {
-            envelope: Some(envelope(state, self.node.id(), node)),
-            next_epoch: next.0,
-            receipt: encode_json(receipt),
-        };
-        let reply = call_with_timeout(BOUND_TIMEOUT, client.bound(request)).await;
-        let reply = reply.inspect_err(|error| {
-            tracing::debug!(%node, error = error.to_string(), "could not query the remaining time of the voter's promise");
-        });
-        let remaining = Duration::from_nanos(reply.ok()?.bound_ns);
-        self.record_promise(node, next, remaining);
-        remaining.is_zero().then_some(node)
-    }
-
-    fn record_promise(&self, node: NodeId, next: Epoch, remaining: Duration) {
-        let now = self.node.clock.now();
-        self.lock_inner()
-            .memory
-            .record_promise(node, next, remaining, now);
-    }
-
-    /// Asks every member to release the old epoch, by pledging to the new one.
-    ///
-    /// Replies are recorded asynchronously. A repeated request for the same epoch continues the round, and keeps the
-    /// releases received so far.
-    fn request_releases(self: &Arc<Self>, state: &ClusterState, request: PledgeRequest) {
-        let epoch = request.epoch;
-        let now = self.node.clock.now();
-        let members: Vec<NodeId> = state.members.keys().copied().collect();
-        if self
-            .lock_inner()
-            .memory
-            .record_release_request(state, epoch, request.catch_up, now)
-        {
-            let receipt = request.receipt.is_some();
-            tracing::info!(%epoch, receipt, "asking the members to release the old epoch");
-        }
-        for member in members {
-            let coordinator = self.clone();
-            let state = state.clone();
-            tokio::spawn(async move {
-                let answer = coordinator.request_release(&state, member, request).await;
-                coordinator.record_release(member, epoch, answer);
-            });
-        }
-    }
-
-    /// Asks one member to release the old epoch: this node directly, and any other through an RPC.
-    async fn request_release(
-        &self,
-        state: &ClusterState,
-        node: NodeId,
-        request: PledgeRequest,
-    ) -> Result<ReleaseOutcome, ReleaseError> {
-        if node == self.node.id() {
-            return release(&self.node, request).await;
-        }
-        let PledgeRequest {
-            epoch,
-            receipt,
-            wait_for,
-            catch_up,
-        } = request;
-        let mut client = self.peers.client(state, node).ok_or(PeerError::UnknownAddress)?;
-        let request = ReleaseRequest {
-            envelope: Some(envelope(state, self.node.id(), node)),
-            epoch: epoch.0,
-            receipt: encode_json(receipt),
-            // On the wire, 0 means that there is no LSN to wait for.
-            wait_for_lsn: wait_for.map_or(0, |lsn| lsn.0),
-            catch_up: encode_json(catch_up.filter(|catch_up| catch_up.target == node)),
-        };
-        let reply = call_with_timeout(RELEASE_TIMEOUT, client.release(request)).await?;
-        match reply.answer {
-            Some(release_reply::Answer::Pledged(pledged)) => {
-                // Older agents send no bytes.
-                if let Ok(primary_wal) = serde_json::from_slice(&pledged.primary_wal) {
-                    self.record_primary_wal(epoch, primary_wal);
-                }
-                let position = pledged.position.map(|position| Position {
-                    timeline: TimelineId(position.timeline),
-                    lsn: Lsn(position.lsn),
-                });
-                // `data` identifies the data directory from which the position was read.
-                Ok(ReleaseOutcome::Pledged(Release {
-                    data: pledged.data.map(DataId),
-                    newest_timeline: pledged.newest_timeline.map(TimelineId),
-                    ..Release::at(position)
-                }))
-            }
-            // The member has not pledged, because its promise lasts for this many more nanoseconds.
-            Some(release_reply::Answer::BoundNs(bound)) => {
-                Ok(ReleaseOutcome::Bound(Duration::from_nanos(bound)))
-            }
-            Some(release_reply::Answer::Failed(message)) => Err(PeerError::Reported(message).into()),
-            None => Err(PeerError::EmptyReply.into()),
-        }
-    }
-
-    fn record_primary_wal(&self, next: Epoch, report: PrimaryWalReport) {
-        let now = self.node.clock.now();
-        self.lock_inner().memory.record_primary_wal(next, report, now);
-    }
-
-    fn record_release(&self, node: NodeId, epoch: Epoch, answer: Result<ReleaseOutcome, ReleaseError>) {
-        let release = match &answer {
-            Ok(ReleaseOutcome::Pledged(release)) => Some(*release),
-            Ok(ReleaseOutcome::Bound(_)) | Err(_) => None,
-        };
-        if !self.lock_inner().memory.record_release(node, epoch, release) {
-            return;
-        }
-        match answer {
-            Ok(ReleaseOutcome::Pledged(_)) => {}
-            Ok(ReleaseOutcome::Bound(bound)) => {
-                tracing::debug!(%node, ?bound, "voter is still bound by its promise")
-            }
-            Err(error) => {
-                tracing::debug!(%node, error = error.to_string(), "could not obtain a pledge from the voter")
-            }
-        }
-        self.node.reports.notify_watchers();
     }
 }
 

@@ -2,27 +2,21 @@
 //! receiver's password file, and the agent's entries in `pg_hba.conf` and `pg_ident.conf`.
 //!
 //! The input is a `ServerConf`, the desired state of the server, such as its upstream and whether it accepts clients.
-//! `render` writes the operator's settings into `pgctl.conf`, followed by the managed settings, whose values the agent
-//! decides (`owned_settings`). The include directive is kept as the last line of `postgresql.conf`, so that the managed
-//! settings take precedence. `overridden` reports which of the operator's values they replace.
-//!
-//! The operator sets parameters in pgctl's configuration (`operator_settings`). For a few `RESPECTED_PARAMETERS`, such
-//! as `max_connections`, the agent also considers values in the server's own files. `settings` merges both sources.
-//! Parameters and `pg_hba.conf` entries that PostgreSQL has rejected (`self.rejected`) are not written.
+//! The include directive is kept as the last line of `postgresql.conf`, so that the agent's settings take precedence.
+
+mod auto_conf;
+mod ineffective;
+mod render;
 
 use crate::configuration::ManagedSetting;
 use crate::configuration::certificates::remove_snakeoil;
-use crate::configuration::conf_text::{parse_setting, parse_settings, quote_setting};
-use crate::configuration::limits::lowered_limits;
+use crate::configuration::conf_text::{parse_setting, parse_settings};
 use crate::configuration::login_block::LOGIN_BLOCK_FILE;
 use crate::configuration::owned_settings::{
-    CLIENTS_PARAMETER, RESPECTED_PARAMETERS, clients_value, log_defaults, logical_slot_settings,
-    managed_settings, passfile, same_value,
+    CLIENTS_PARAMETER, RESPECTED_PARAMETERS, clients_value, logical_slot_settings, managed_settings, passfile,
 };
-use crate::{
-    ConfigFiles, OverriddenSetting, PgError, ServerConf, configuration::hba, data_directory::durable_file,
-};
-use pg_conf_files::{COPY_FILE, setting_lines};
+use crate::{ConfigFiles, PgError, ServerConf, configuration::hba, data_directory::durable_file};
+use pg_conf_files::setting_lines;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::Path;
@@ -37,73 +31,6 @@ const INCLUDE_LINE: &str =
 pub(super) const FILE_MODE: u32 = 0o600;
 
 impl ConfigFiles<'_> {
-    /// Returns the operator's settings, from pgctl's configuration or `ALTER SYSTEM`, that the agent overrides. Empty
-    /// until a configuration has been written.
-    #[must_use]
-    pub fn overridden(self) -> Vec<OverriddenSetting> {
-        let Some(conf) = self.instance.conf_state().last_conf() else {
-            return Vec::new();
-        };
-        let auto_conf = settings_in(&self.config.data_dir.join("postgresql.auto.conf"));
-        // `from_all_sources` includes values from the server's own files, which `from_pgctl` does not.
-        let from_all_sources = self.settings(&conf);
-        let from_pgctl = self.instance.user_settings().operator_settings(&conf).parameters;
-        let mut overridden_settings = Vec::new();
-        // Two kinds of managed settings are not reported. Those that `yields_on_primary` matches keep the operator's
-        // value on a primary, where subscriptions use them. The other is `restore_command`:
-        // if the agent does not manage archiving, the operator's command applies whenever the server has an upstream.
-        let is_delegated = |name: &str| name == "restore_command" && self.config.wal_commands.is_none();
-        for managed in self
-            .owned_settings(&conf)
-            .into_iter()
-            .filter(|managed| !is_delegated(managed.name) && !managed.yields_on_primary())
-        {
-            // If the agent only raises a value to a minimum, report that only for a value from pgctl's configuration,
-            // not for one from the server's existing files.
-            let configured_value = from_all_sources
-                .get(managed.name)
-                .filter(|_| from_pgctl.contains_key(managed.name) || !managed.is_minimum());
-            let user_values = [auto_conf.get(managed.name), configured_value];
-            for user_value in user_values
-                .into_iter()
-                .flatten()
-                .filter(|value| !same_value(&managed.value, value))
-            {
-                overridden_settings.push(OverriddenSetting {
-                    name: managed.name.to_owned(),
-                    user_value: user_value.clone(),
-                    our_value: managed.value.clone(),
-                    why: managed.why,
-                });
-            }
-        }
-        overridden_settings
-    }
-
-    /// Describes the operator's settings that have no effect, because the agent overrides them or PostgreSQL rejects
-    /// them.
-    fn ineffective_settings(self) -> Vec<String> {
-        // The list has three parts: overridden settings, rejected settings, and settings that are withheld because the
-        // server failed to start with them.
-        let overridden = self.overridden().into_iter().map(|setting| {
-            format!(
-                "{} = {}: the value in effect is {}, because {}",
-                setting.name,
-                redact::setting(&setting.name, &setting.user_value),
-                if setting.our_value.is_empty() {
-                    "empty"
-                } else {
-                    &setting.our_value
-                },
-                setting.why
-            )
-        });
-        overridden
-            .chain(self.rejected.messages())
-            .chain(self.instance.user_settings().withheld_settings())
-            .collect()
-    }
-
     /// Durably writes every file that the server reads at a start or reload. Returns whether its settings changed.
     pub(crate) fn write_configuration(self, conf: &ServerConf) -> Result<bool, PgError> {
         let changed = self.write_configuration_unsynced(conf)?;
@@ -168,29 +95,6 @@ impl ConfigFiles<'_> {
         flushed.map_err(PgError::file("flush", &path))
     }
 
-    /// Updates what status reports show: the operator's settings that have no effect, the limits in the control file
-    /// (such as `max_connections`), and the names of the limits that the operator wants lower than that.
-    pub(crate) fn refresh_ineffective_settings(self) {
-        let control_data = self.instance.data_directory().control_data().ok().flatten();
-        self.instance
-            .memory()
-            .set_limits(control_data.map(|control_data| control_data.limits));
-        let user_settings = self
-            .instance
-            .conf_state()
-            .last_conf()
-            .map(|conf| self.settings(&conf))
-            .unwrap_or_default();
-        let lowered_names = control_data.map(|control_data| {
-            lowered_limits(self.instance.major(), &user_settings, &control_data)
-                .map(|(name, _)| name.to_owned())
-                .collect()
-        });
-        self.instance
-            .memory()
-            .set_without_effect(self.ineffective_settings(), lowered_names.unwrap_or_default());
-    }
-
     /// Returns the operator's settings. In ascending precedence, they come from the server's own files, the
     /// cluster-wide settings and `node.toml`. From the files, only `RESPECTED_PARAMETERS` are taken.
     pub(crate) fn settings(self, conf: &ServerConf) -> BTreeMap<String, String> {
@@ -206,72 +110,6 @@ impl ConfigFiles<'_> {
             .into_iter();
         settings.extend(configured.map(|(name, value)| (name.to_ascii_lowercase(), value)));
         settings
-    }
-
-    /// Removes managed settings from `postgresql.auto.conf`, which is read last and would override them. Those in
-    /// [`RESPECTED_PARAMETERS`] move to `postgresql.conf`.
-    ///
-    /// `ALTER SYSTEM` also rewrites that file, so call this only while no server runs, or before the server has first
-    /// read the agent's settings.
-    pub(crate) fn clean_auto_conf(self, conf: &ServerConf) -> Result<(), PgError> {
-        let path = self.config.data_dir.join("postgresql.auto.conf");
-        let Ok(content) = os_account::read(&path) else {
-            return Ok(());
-        };
-        self.import_external_configuration()?;
-        self.remove_settings_of_departure()?;
-        let managed = self.owned_settings(conf);
-        let keep = |name: &str| {
-            // A restored copy may have a recovery target here, which it has already passed.
-            let is_managed =
-                managed.iter().any(|owned| owned.name == name) || RESPECTED_PARAMETERS.contains(&name);
-            !name.starts_with("recovery_target") && !is_managed
-        };
-        let kept = filter_lines(&content, |line| {
-            parse_setting(line).is_none_or(|(name, _)| keep(&name))
-        });
-        // Append the respected settings to `postgresql.conf` before they are removed here.
-        let moved = parse_settings(&String::from_utf8_lossy(&content)).into_iter();
-        let moved: String = moved
-            .filter(|(name, _)| RESPECTED_PARAMETERS.contains(&name.as_str()))
-            .map(|(name, value)| format!("{name} = {} # was set with ALTER SYSTEM\n", quote_setting(&value)))
-            .collect();
-        if !moved.is_empty() {
-            let main = self.config.data_dir.join("postgresql.conf");
-            let mut text = os_account::read(&main).map_err(PgError::file("read", &main))?;
-            if !text.ends_with(b"\n") {
-                text.push(b'\n');
-            }
-            text.extend_from_slice(moved.as_bytes());
-            durable_file::replace(&main, text, FILE_MODE)?;
-        }
-        durable_file::replace(&path, &kept, FILE_MODE)?;
-        self.clear_spent_restore_command()
-    }
-
-    /// Clears the `restore_command` that `pgctl restore` has written, unless this directory's recovery is under way. The
-    /// files that it needs are gone, or belong to another node, so it would stop every standby.
-    fn clear_spent_restore_command(self) -> Result<(), PgError> {
-        const PLAN_FILE: &str = "pgctl.recovery.json";
-        let data_dir = &self.config.data_dir;
-        let main = data_dir.join("postgresql.conf");
-        let settings = settings_in(&main);
-        let Some(command) = settings
-            .get("restore_command")
-            .filter(|it| it.contains(PLAN_FILE))
-        else {
-            return Ok(());
-        };
-        let plan = mounts::resolve_links(data_dir).join(PLAN_FILE);
-        let is_own = [plan, data_dir.join(PLAN_FILE)]
-            .iter()
-            .any(|path| command.contains(&pg_quote::wal_command_word(&path.to_string_lossy())));
-        if is_own && data_dir.join("recovery.signal").exists() {
-            return Ok(());
-        }
-        let mut text = os_account::read(&main).map_err(PgError::file("read", &main))?;
-        text.extend_from_slice(b"\nrestore_command = '' # the recovery of pgctl restore has ended\n");
-        durable_file::replace(&main, text, FILE_MODE).map(drop)
     }
 
     /// Returns all settings whose values the agent decides, including those for TLS and logical slots.
@@ -301,57 +139,6 @@ impl ConfigFiles<'_> {
             &user_settings,
         ));
         owned
-    }
-
-    /// Returns the contents of `pgctl.conf`. The managed settings follow the operator's, so that they win.
-    fn render(self, conf: &ServerConf) -> String {
-        let parameters = &self.instance.user_settings().operator_settings(conf).parameters;
-        let in_files = settings_in(&self.config.data_dir.join("postgresql.conf"));
-        let mut text = String::from(
-            "# Written by pgctl-agent. Do not edit: changes are overwritten. Use pgctl config set \
-             postgres.NAME=VALUE, or `parameters` in node.toml.\n",
-        );
-        append_section(
-            &mut text,
-            "user settings",
-            parameters
-                .iter()
-                .filter(|(name, value)| !self.rejected.has_parameter(name, value))
-                .map(|(name, value)| (name.as_str(), value)),
-        );
-        // A logging default applies only if neither pgctl's configuration nor the server's files set the parameter.
-        let defaults = log_defaults(self.config);
-        let unset_defaults = defaults
-            .iter()
-            .filter(|(name, _)| !parameters.contains_key(**name) && !in_files.contains_key(**name))
-            .map(|(name, value)| (*name, value));
-        append_section(&mut text, "logging defaults", unset_defaults);
-        if let Some(command) = self.instance.wal_files().standby_restore_command(conf) {
-            let setting = std::iter::once(("restore_command", &command));
-            append_section(&mut text, "timeline history comes from the upstream", setting);
-        }
-        // A standby that still has WAL to archive must not recycle segments, or its WAL receiver could overwrite a file
-        // that is being archived.
-        if conf.upstream.is_some()
-            && crate::wal::wal_backlog::has_unprotected_backlog(self.config.data_dir.as_path())
-        {
-            text.push_str("\n# the agent archives this former primary's WAL\nwal_recycle = off\n");
-        }
-        let managed = self.owned_settings(conf);
-        append_section(
-            &mut text,
-            "settings managed by the agent",
-            managed
-                .iter()
-                .filter(|owned| owned.name != CLIENTS_PARAMETER)
-                .map(|owned| (owned.name, &owned.value)),
-        );
-        // Production's `node.toml` must not turn on the subscriptions and jobs of a restored copy.
-        if self.config.data_dir.join(COPY_FILE).exists() {
-            text.push_str(&format!("include_if_exists '{COPY_FILE}'\n"));
-        }
-        text.push_str(&format!("include_if_exists '{CLIENTS_FILE}'\n"));
-        text
     }
 
     /// Returns the password file for the WAL receiver. It has entries only for the upstreams of `conf`, so that a WAL
@@ -436,16 +223,6 @@ impl ConfigFiles<'_> {
         }
         Ok(changed)
     }
-}
-
-/// Appends `settings` to `text` in configuration file syntax, below a comment with `title`.
-fn append_section<'a>(text: &mut String, title: &str, settings: impl Iterator<Item = (&'a str, &'a String)>) {
-    let lines: String = settings.fold(String::new(), |mut lines, (name, value)| {
-        // Writing to a string cannot fail.
-        let _ = writeln!(lines, "{name} = {}", quote_setting(value));
-        lines
-    });
-    let _ = write!(text, "\n# {title}\n{lines}");
 }
 
 /// Returns the settings of a configuration file and its includes, except those in the agent's files.

@@ -6,10 +6,10 @@
 //! Invariant: the trial has no socket, and loads no library, whose initialization could affect the running server.
 
 use super::{Settings, run_program, server_command};
-use crate::configuration::check::ScratchDir;
 use crate::configuration::conf_text::quote_setting;
 use crate::configuration::config_errors::parse_problems;
 use crate::data_directory::control_file;
+use crate::scratch_dir::ScratchDir;
 use crate::{Instance, PgError};
 use agent_core::readiness::{Problem, Verdict};
 use std::path::{Path, PathBuf};

@@ -2,8 +2,7 @@
 //! which key, and checks writers against that record.
 //!
 //! The record names the repository key, which the operator provides. That key encrypts the random data keys, which are
-//! stored in the repository and encrypt the objects. A string called `key` in this file is usually neither: it is the
-//! path of an object in the store.
+//! stored in the repository and encrypt the objects.
 //!
 //! `check_key` is the full check of the configured repository key, and `record_key` also creates the record if there is
 //! none. Before every write, `check_write` repeats the cheaper `check_current_key`.
@@ -11,8 +10,7 @@
 //! Each incarnation has its own record, because clusters can share a repository and rotate their keys independently.
 //! Versions up to 0.3.0 wrote no record, so the existence of data keys also proves encryption.
 
-use crate::error::{EncodeError, Error, KeyError, KeyProblem};
-use crate::format::cipher::Secret;
+use crate::error::{EncodeError, Error, KeyProblem};
 use crate::format::envelope::{self, Encoding, Kind};
 use crate::format::keys::WrappedKey;
 use crate::format::layout::IncarnationKey;
@@ -33,6 +31,22 @@ struct Record {
     key: String,
 }
 
+/// The repository keys with which an incarnation may be written.
+enum CurrentKeys {
+    Recorded(String),
+    /// There is no intact record. These keys encrypt the data keys, if there are any.
+    InUse(BTreeSet<String>),
+}
+
+impl CurrentKeys {
+    fn ids(&self) -> BTreeSet<String> {
+        match self {
+            CurrentKeys::Recorded(id) => BTreeSet::from([id.clone()]),
+            CurrentKeys::InUse(ids) => ids.clone(),
+        }
+    }
+}
+
 /// Accepts a writer that has one of the `current` keys, or any key if none is known.
 fn check_writer(current: &BTreeSet<String>, configured: &str) -> Result<(), KeyProblem> {
     if current.is_empty() || current.contains(configured) {
@@ -45,8 +59,8 @@ fn check_writer(current: &BTreeSet<String>, configured: &str) -> Result<(), KeyP
 }
 
 /// Reads an unencrypted JSON object. Returns `None` if it is missing or damaged.
-pub(crate) async fn read_plain<T: DeserializeOwned>(store: &Store, key: &str) -> Result<Option<T>, Error> {
-    let object = store.get(key).await?;
+pub(crate) async fn read_plain<T: DeserializeOwned>(store: &Store, path: &str) -> Result<Option<T>, Error> {
+    let object = store.get(path).await?;
     let opened = object.and_then(|object| envelope::open(&object, None).ok());
     Ok(opened.and_then(|(_, json)| serde_json::from_slice(&json).ok()))
 }
@@ -61,7 +75,7 @@ pub(crate) async fn recorded_key(
     Ok(record.map(|record| record.key))
 }
 
-/// Returns the object name and content of every data key. The content is `None` if the object is damaged.
+/// Returns the path and content of every data key. The content is `None` if the object is damaged.
 pub(crate) async fn data_keys(
     store: &Store,
     incarnation: &IncarnationKey,
@@ -86,66 +100,7 @@ pub(crate) fn seal_record(key_id: &str) -> Result<Bytes, Error> {
     sealed.map(Bytes::from).map_err(to_error)
 }
 
-/// Returns whether the object at this path holds data, as opposed to a pin, marker or data key. Its header must not
-/// decide that, because any writer can choose the header.
-pub(crate) fn holds_data(key: &str) -> bool {
-    const DIRECTORIES: [&str; 9] = [
-        "wal",
-        "history",
-        "labels",
-        "partial",
-        "diverged",
-        "backups",
-        "dumps",
-        "drills",
-        "configuration",
-    ];
-    key.split('/')
-        .nth(2)
-        .is_some_and(|directory| DIRECTORIES.contains(&directory))
-}
-
 impl Repository {
-    /// Returns the data key of an object, if it is encrypted. Only encryption shows that the writer had the repository
-    /// key, so a reader with a key rejects any other data that the operator has not named.
-    pub(crate) async fn decryption_key(
-        &self,
-        key: &str,
-        header: &envelope::Header,
-    ) -> Result<Option<Secret>, Error> {
-        let is_named = |names: &[String]| key.split('/').any(|part| names.iter().any(|name| name == part));
-        match &header.cipher {
-            Some(cipher) => self.data_key(key, &cipher.key).await.map(Some),
-            None if holds_data(key) && !self.accepted_unencrypted.as_deref().is_none_or(is_named) => {
-                Err(Error::key(
-                    self.name(),
-                    KeyError::Unencrypted {
-                        object: key.to_owned(),
-                    },
-                ))
-            }
-            None => Ok(None),
-        }
-    }
-
-    /// Returns a handle that also trusts the unencrypted objects with one of these names in their path.
-    #[must_use]
-    pub fn accepting_unencrypted(&self, names: &[String]) -> Repository {
-        let mut handle = self.clone();
-        handle.accepted_unencrypted = self
-            .accepted_unencrypted
-            .as_deref()
-            .map(|own| [own, names].concat().into());
-        handle
-    }
-
-    /// Returns a handle that also reads unencrypted objects. What it reads must not reach a server or a program.
-    pub(crate) fn for_inspection(&self) -> Repository {
-        let mut handle = self.clone();
-        handle.accepted_unencrypted = None;
-        handle
-    }
-
     /// Checks that the configured key, or the lack of one, permits writing to `incarnation`. Changes nothing.
     ///
     /// # Errors
@@ -153,8 +108,8 @@ impl Repository {
     pub async fn check_key(&self, incarnation: &IncarnationKey) -> Result<(), Error> {
         match self.key_id() {
             Some(configured) => {
-                let (current, _) = self.current_keys(incarnation).await?;
-                check_writer(&current, &configured).map_err(|problem| self.reject(problem))
+                let current = self.current_keys(incarnation).await?;
+                check_writer(&current.ids(), &configured).map_err(|problem| self.reject(problem))
             }
             None if self.is_encrypted(incarnation).await?
                 || self.inherits_encryption(incarnation).await? =>
@@ -170,58 +125,63 @@ impl Repository {
         let Some(configured) = self.key_id() else {
             return self.check_key(incarnation).await;
         };
-        let (current, is_recorded) = self.current_keys(incarnation).await?;
-        check_writer(&current, &configured).map_err(|problem| self.reject(problem))?;
-        // If an earlier version used several keys, only `rekey` can tell which one is current.
-        if is_recorded || current.len() > 1 {
-            return Ok(());
-        }
-        self.check_owner().await?;
-        let (key, record) = (incarnation.encryption(), seal_record(&configured)?);
-        self.store.create(&key, record.clone()).await?;
-        match recorded_key(&self.store, incarnation).await? {
-            // A concurrent writer may have been first.
-            Some(first) => check_writer(&[first].into(), &configured).map_err(|problem| self.reject(problem)),
-            // The stored record is missing or damaged, so overwrite it.
-            None => self.store.replace(&key, record).await,
+        let current = self.current_keys(incarnation).await?;
+        check_writer(&current.ids(), &configured).map_err(|problem| self.reject(problem))?;
+        match current {
+            CurrentKeys::Recorded(_) => Ok(()),
+            // An earlier version used several keys, and only `rekey` can tell which one is current.
+            CurrentKeys::InUse(ids) if ids.len() > 1 => Ok(()),
+            CurrentKeys::InUse(_) => self.create_record(incarnation, &configured).await,
         }
     }
 
-    /// Checks that this writer may store `object` under `key`. Runs before every write, because the encryption key and
+    async fn create_record(&self, incarnation: &IncarnationKey, configured: &str) -> Result<(), Error> {
+        self.check_owner().await?;
+        let (path, record) = (incarnation.encryption(), seal_record(configured)?);
+        self.store.create(&path, record.clone()).await?;
+        match recorded_key(&self.store, incarnation).await? {
+            // A concurrent writer may have been first.
+            Some(first) => check_writer(&[first].into(), configured).map_err(|problem| self.reject(problem)),
+            // The stored record is missing or damaged, so overwrite it.
+            None => self.store.replace(&path, record).await,
+        }
+    }
+
+    /// Checks that this writer may store `object` at `path`. Runs before every write, because the encryption key and
     /// the owning cluster can change while a repository is open.
-    pub(crate) async fn check_write(&self, key: &str, object: &[u8]) -> Result<(), Error> {
-        let (header, _) = envelope::header(object).map_err(|why| self.damaged(key, why))?;
-        let incarnation = IncarnationKey::from_object_key(key);
+    pub(crate) async fn check_write(&self, path: &str, object: &[u8]) -> Result<(), Error> {
+        let (header, _) = envelope::header(object).map_err(|why| self.damaged(path, why))?;
+        let incarnation = IncarnationKey::from_object_key(path);
         let check_key = async {
             match (&incarnation, header.kind) {
                 // Pins and markers are never encrypted, so they need no key.
                 (None, _) | (_, Kind::Pin | Kind::Mark) => Ok(()),
                 // A data key is always encrypted with the configured key, even though its header names no cipher.
-                (Some(incarnation), Kind::Key) => self.check_current_key(incarnation, true).await,
-                (Some(incarnation), _) => self.check_current_key(incarnation, header.cipher.is_some()).await,
+                (Some(incarnation), Kind::Key) => self.check_current_key(incarnation).await,
+                (Some(incarnation), _) if header.cipher.is_some() => {
+                    self.check_current_key(incarnation).await
+                }
+                (Some(incarnation), _) => self.check_plaintext_is_allowed(incarnation).await,
             }
         };
         // Box both futures, because they would otherwise enlarge every writer's future.
         tokio::try_join!(Box::pin(self.check_owner()), Box::pin(check_key)).map(drop)
     }
 
-    /// Repeats the part of [`Repository::check_key`] whose result can change while the repository is open. `encrypts`
-    /// specifies whether the writer uses the configured key.
-    pub(crate) async fn check_current_key(
-        &self,
-        incarnation: &IncarnationKey,
-        encrypts: bool,
-    ) -> Result<(), Error> {
-        let checked = match self.key_id().filter(|_| encrypts) {
-            Some(configured) => {
-                let current = recorded_key(&self.store, incarnation).await?;
-                check_writer(&current.into_iter().collect(), &configured)
-            }
-            // A writer without a key must not add plaintext to an encrypted incarnation.
-            None if self.is_encrypted(incarnation).await? => Err(KeyProblem::Missing),
-            None => Ok(()),
+    /// Repeats the part of [`Repository::check_key`] whose result can change while the repository is open.
+    pub(crate) async fn check_current_key(&self, incarnation: &IncarnationKey) -> Result<(), Error> {
+        let Some(configured) = self.key_id() else {
+            return self.check_plaintext_is_allowed(incarnation).await;
         };
-        checked.map_err(|problem| self.reject(problem))
+        let recorded = recorded_key(&self.store, incarnation).await?;
+        check_writer(&recorded.into_iter().collect(), &configured).map_err(|problem| self.reject(problem))
+    }
+
+    async fn check_plaintext_is_allowed(&self, incarnation: &IncarnationKey) -> Result<(), Error> {
+        if self.is_encrypted(incarnation).await? {
+            return Err(self.reject(KeyProblem::Missing));
+        }
+        Ok(())
     }
 
     /// Whether a write was rejected because of the key or the owner. Opening the repository again rereads the key.
@@ -241,25 +201,26 @@ impl Repository {
     }
 
     /// Whether an object is encrypted as this writer would encrypt it, so that a new backup may include it.
-    pub(crate) async fn can_reuse(&self, key: &str, header: &envelope::Header) -> Result<bool, Error> {
+    pub(crate) async fn can_reuse(&self, path: &str, header: &envelope::Header) -> Result<bool, Error> {
         let Some(cipher) = &header.cipher else {
             return Ok(self.key_id().is_none());
         };
-        match self.data_key(key, &cipher.key).await {
+        match self.data_key(path, &cipher.key).await {
             Ok(_) => Ok(true),
             Err(Error::Key { .. } | Error::Damaged { .. }) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// The IDs of the keys that writers may use, and whether they come from the record.
-    async fn current_keys(&self, incarnation: &IncarnationKey) -> Result<(BTreeSet<String>, bool), Error> {
+    async fn current_keys(&self, incarnation: &IncarnationKey) -> Result<CurrentKeys, Error> {
         if let Some(recorded) = recorded_key(&self.store, incarnation).await? {
-            return Ok(([recorded].into(), true));
+            return Ok(CurrentKeys::Recorded(recorded));
         }
         let keys = data_keys(&self.store, incarnation).await?.into_iter();
         // `by` is the ID of the repository key that encrypts the data key.
-        Ok((keys.filter_map(|(_, key)| Some(key?.by)).collect(), false))
+        Ok(CurrentKeys::InUse(
+            keys.filter_map(|(_, key)| Some(key?.by)).collect(),
+        ))
     }
 
     /// Returns whether a new incarnation must be encrypted, which it must if another incarnation of its cluster is. For

@@ -10,3 +10,4 @@ pub(super) mod keys;
 pub(super) mod layout;
 pub(super) mod part_encoder;
 pub(super) mod rekey;
+pub(super) mod unencrypted;

@@ -5,9 +5,9 @@
 use super::repair::writer_for;
 use super::{DefectKind, Finding};
 use crate::error::Error;
-use crate::format::encryption::holds_data;
 use crate::format::envelope::{self, Kind};
 use crate::format::layout::IncarnationKey;
+use crate::format::unencrypted::holds_data;
 use crate::repository::Repository;
 use futures::StreamExt;
 use std::collections::{BTreeMap, BTreeSet};
