@@ -69,7 +69,7 @@ pub(crate) async fn require_enabled(archive: &Archive) -> Result<(), ArchivingEr
 /// Fails if the archivers of this node and of the primary are failing, and still are after another attempt.
 pub(crate) async fn require_working(job: &BackupJob) -> Result<(), ArchivingError> {
     // The cause may be fixed already, but an archiver that has failed sleeps for a minute. A WAL switch wakes it.
-    if common_failure(&job.archive).await.is_none() || job.switch_wal(false).await.is_err() {
+    if common_failure(&job.archive).await.is_none() || job.switch_wal().await.is_err() {
         return Ok(());
     }
     let begun = Instant::now();

@@ -15,6 +15,7 @@ use repository::{
     Repository,
 };
 use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
 use units::Size;
 
 /// How long a standby may take to replay what the primary has written. A recovery conflict stops replay for up to 30 s
@@ -71,34 +72,16 @@ impl BackupJob {
         mut source: SourceFacts,
     ) -> Result<BackupWriter, BackupError> {
         let config = &self.archive.config;
-        let mut chain = self.parent_chain(repositories, incarnation).await?;
+        let chain = self.parent_chain(repositories, incarnation).await?;
         let interrupted = self.find_resumable(repositories, incarnation).await;
-        // Whether this server has replayed past the end of each backup in the chain that another node took.
-        let has_replayed_chain = |source: &SourceFacts, chain: &[BackupMetadata]| {
-            let mut from_other_nodes = chain.iter().filter(|entry| entry.node != config.node);
-            !source.standby || from_other_nodes.all(|entry| entry.stop <= source.min_recovery)
-        };
-        // A standby's backup starts at its last restartpoint. Advance that if it is behind the chain, or precedes the
-        // creation of a tablespace: a recovery would create the tablespace again at its original location. It must not
-        // precede the archive either.
-        if source.standby
-            && (source.new_tablespaces
-                || !has_replayed_chain(&source, &chain)
-                || self.may_start_before_archive(repositories, incarnation).await?)
+        if self
+            .needs_restartpoint(repositories, incarnation, &source, &chain)
+            .await?
         {
             self.advance_restartpoint().await?;
             source = self.archive.source.facts().await?;
         }
-
-        // `packs_backups` is set once all agents understand the backup format that incremental backups need.
-        if !chain.is_empty() && !(self.archive.view)().packs_backups {
-            self.fall_back_to_full("not all agents are upgraded yet".to_owned());
-            chain.clear();
-        }
-        if chain.iter().any(|entry| entry.blocks.is_none()) {
-            self.fall_back_to_full("the newest backup has no block index".to_owned());
-            chain.clear();
-        }
+        let chain = self.keep_if_reusable(chain);
 
         // A resumed backup keeps its ID.
         let mut identity = BackupIdentity {
@@ -118,36 +101,85 @@ impl BackupJob {
             ..BlockReuse::default()
         };
         let reuse = BlockReuse {
-            follows_chain: has_replayed_chain(&source, &chain),
+            follows_chain: self.has_replayed_chain(&source, &chain),
             chain,
             interrupted,
             ..no_reuse.clone()
         };
-        let begin = |identity: BackupIdentity, reuse: BlockReuse| {
-            // `open_all` returns the repositories in the order of the configuration.
-            let (shared, configs, workers) = (
-                repositories.to_vec(),
-                config.repositories.clone(),
-                runtime.workers.get(),
-            );
-            runtime.run(async move {
-                let mut own = Vec::new();
-                for (repository, config) in shared.iter().zip(&configs) {
-                    own.push(repository.with_own_connection(config, workers).await?);
-                }
-                BackupWriter::begin_with_reuse(&own, identity, reuse).await
-            })
-        };
-        // If an earlier backup cannot be read, start again as a full backup that reuses nothing.
-        Ok(match begin(identity.clone(), reuse).await? {
+        match self
+            .spawn_writer(runtime, repositories, identity.clone(), reuse)
+            .await?
+        {
             Err(error @ (Error::Damaged { .. } | Error::Missing { .. })) => {
                 self.fall_back_to_full(format!("could not read an earlier backup: {error}"));
                 (identity.id, identity.parent) = (self.id.clone(), None);
                 self.set_resumed_id(None);
-                begin(identity, no_reuse).await?
+                Ok(self
+                    .spawn_writer(runtime, repositories, identity, no_reuse)
+                    .await??)
             }
-            writer => writer,
-        }?)
+            writer => Ok(writer?),
+        }
+    }
+
+    /// Begins the backup on `runtime`, with its own connections to the repositories.
+    fn spawn_writer(
+        &self,
+        runtime: &BackupRuntime,
+        repositories: &[Repository],
+        identity: BackupIdentity,
+        reuse: BlockReuse,
+    ) -> JoinHandle<Result<BackupWriter, Error>> {
+        let shared = repositories.to_vec();
+        // `open_all` returns the repositories in the order of the configuration.
+        let configs = self.archive.config.repositories.clone();
+        let workers = runtime.workers.get();
+        runtime.run(async move {
+            let mut own = Vec::new();
+            for (repository, config) in shared.iter().zip(&configs) {
+                own.push(repository.with_own_connection(config, workers).await?);
+            }
+            BackupWriter::begin_with_reuse(&own, identity, reuse).await
+        })
+    }
+
+    /// Returns `chain`, or an empty one if this backup must be full after all.
+    fn keep_if_reusable(&self, chain: Vec<BackupMetadata>) -> Vec<BackupMetadata> {
+        if !chain.is_empty() && !(self.archive.view)().packs_backups {
+            self.fall_back_to_full("not all agents are upgraded yet".to_owned());
+            return Vec::new();
+        }
+        if chain.iter().any(|entry| entry.blocks.is_none()) {
+            self.fall_back_to_full("the newest backup has no block index".to_owned());
+            return Vec::new();
+        }
+        chain
+    }
+
+    /// Returns whether this server has replayed past the end of each backup in `chain` that another node took.
+    fn has_replayed_chain(&self, source: &SourceFacts, chain: &[BackupMetadata]) -> bool {
+        let mut from_other_nodes = chain
+            .iter()
+            .filter(|entry| entry.node != self.archive.config.node);
+        !source.standby || from_other_nodes.all(|entry| entry.stop <= source.min_recovery)
+    }
+
+    /// A standby's backup starts at its last restartpoint. That must not precede the chain, the archive, or the
+    /// creation of a tablespace, which a recovery would create again at its original location.
+    async fn needs_restartpoint(
+        &self,
+        repositories: &[Repository],
+        incarnation: &IncarnationKey,
+        source: &SourceFacts,
+        chain: &[BackupMetadata],
+    ) -> Result<bool, BackupError> {
+        if !source.standby {
+            return Ok(false);
+        }
+        if source.new_tablespaces || !self.has_replayed_chain(source, chain) {
+            return Ok(true);
+        }
+        self.may_start_before_archive(repositories, incarnation).await
     }
 
     /// Returns whether this standby's backup would need WAL from before archiving was enabled.
@@ -174,8 +206,7 @@ impl BackupJob {
         repositories: &[Repository],
         incarnation: &IncarnationKey,
     ) -> Result<Vec<BackupMetadata>, Error> {
-        // `why` is the reason for taking a full backup instead of an incremental one.
-        let why = match self.extent {
+        let full_reason = match self.extent {
             BackupScope::Full(None) => return Ok(Vec::new()),
             BackupScope::Full(Some(why)) => why.to_owned(),
             BackupScope::Incremental { chain_max } => {
@@ -189,7 +220,7 @@ impl BackupJob {
                 }
             }
         };
-        self.fall_back_to_full(why);
+        self.fall_back_to_full(full_reason);
         Ok(Vec::new())
     }
 
@@ -202,10 +233,13 @@ impl BackupJob {
         if !self.resume || !(self.archive.view)().packs_backups {
             return None;
         }
-        let found = repository::find_interrupted(repositories, incarnation, now_ms()).await;
-        let found =
-            found.inspect_err(|error| tracing::warn!(%error, "could not search for an interrupted backup"));
-        let found = found.ok()??;
+        let found = match repository::find_interrupted(repositories, incarnation, now_ms()).await {
+            Ok(found) => found?,
+            Err(error) => {
+                tracing::warn!(%error, "could not search for an interrupted backup");
+                return None;
+            }
+        };
         // Announce the ID before asking the peers. If two nodes try to resume the same backup, at least one then sees
         // the other.
         self.set_resumed_id(Some(found.id.clone()));
@@ -235,8 +269,11 @@ impl BackupJob {
     /// Moves this standby's last restartpoint to the present, which needs a checkpoint on the primary first.
     async fn advance_restartpoint(&self) -> Result<(), PortError> {
         tracing::info!(backup = self.id, "requesting a checkpoint before the backup");
-        // `true` also requests the checkpoint.
-        if let Err(error) = self.switch_wal(true).await {
+        let request = SwitchWalRequest {
+            checkpoint: true,
+            position_only: false,
+        };
+        if let Err(error) = self.ask_primary(request).await {
             tracing::warn!(%error, "could not run a checkpoint on the primary");
         }
         tokio::time::sleep(incremental::CHECKPOINT_REPLAY_DELAY).await;

@@ -43,10 +43,7 @@ pub(crate) async fn check_wal(
     for repository in repositories {
         // `inventory_for` lists only the WAL that the backup needs, and `inventory` lists all of it.
         let mut wal = inventory_for(repository, incarnation, backup).await?;
-        let waited_ms = i64::try_from(now.0)
-            .unwrap_or(i64::MAX)
-            .saturating_sub(backup.ended_ms);
-        if waited_ms >= MISSING_WAL_TIMEOUT_MS && !backup.missing_wal(&wal).is_empty() {
+        if is_overdue(backup.ended_ms, now) && !backup.missing_wal(&wal).is_empty() {
             wal = inventory(repository, incarnation).await?;
         }
         let Some(gap) = backup.missing_wal(&wal).into_iter().next() else {
@@ -60,21 +57,30 @@ pub(crate) async fn check_wal(
                 repository.name()
             )));
         }
-        let repository = repository.name().to_owned();
-        let last = Segment::parse(&gap.last).map(|last| last.number(wal.segment_bytes.max(1)));
-        let stored = wal
-            .segments
-            .values()
-            .flat_map(repository::SegmentSet::iter)
-            .filter(|number| Some(*number) <= last)
-            .count();
         status = BackupWalStatus::Missing {
-            repository,
+            repository: repository.name().to_owned(),
+            stored: count_stored_until(&gap, &wal),
             gap,
-            stored,
         };
     }
     Ok(status)
+}
+
+fn is_overdue(since_ms: i64, now: WallTime) -> bool {
+    let now_ms = i64::try_from(now.0).unwrap_or(i64::MAX);
+    now_ms.saturating_sub(since_ms) >= MISSING_WAL_TIMEOUT_MS
+}
+
+fn last_segment_number(gap: &WalGap, wal: &Inventory) -> Option<u64> {
+    Some(Segment::parse(&gap.last)?.number(wal.segment_bytes.max(1)))
+}
+
+fn count_stored_until(gap: &WalGap, wal: &Inventory) -> usize {
+    let Some(last) = last_segment_number(gap, wal) else {
+        return 0;
+    };
+    let numbers = wal.segments.values().flat_map(repository::SegmentSet::iter);
+    numbers.filter(|number| *number <= last).count()
 }
 
 /// Returns why the backup's missing WAL will never be archived, or `None` while it still may be.
@@ -85,8 +91,6 @@ fn permanent_loss_reason(
     now: WallTime,
 ) -> Option<String> {
     let gaps = backup.missing_wal(wal);
-    // The WAL is lost if the cluster has left the backup's timeline, if a node has discarded it, or if later WAL was
-    // archived long ago.
     let history = |timeline| wal.histories.get(&timeline).cloned();
     if !gaps.is_empty()
         && classify_segment(backup.timeline, backup.stop, view, history) == TimelineStatus::Diverged
@@ -96,28 +100,29 @@ fn permanent_loss_reason(
             backup.timeline, backup.stop
         ));
     }
-    gaps.iter().find_map(|gap| {
-        // Do not use the gap's own reason, which is only a guess if a record is damaged.
-        let record = wal.discarded.iter().find(|discarded| {
-            let mut names = discarded.segments.iter().map(String::as_str);
-            names.any(|name| (gap.first.as_str()..=gap.last.as_str()).contains(&name))
-        });
-        if let Some(discarded) = record {
-            return Some(format!("discarded by {}: {}", discarded.node, discarded.why));
-        }
-        let last = Segment::parse(&gap.last)?.number(wal.segment_bytes.max(1));
-        let later = wal
-            .written_ms
-            .iter()
-            .filter(|((timeline, number), _)| *timeline >= gap.timeline && *number > last);
-        let later_wal_archived_ms = later.map(|(_, written)| *written).min()?;
-        let now = i64::try_from(now.0).unwrap_or(i64::MAX);
-        (now.saturating_sub(later_wal_archived_ms) >= MISSING_WAL_TIMEOUT_MS).then(|| {
-            let minutes = MISSING_WAL_TIMEOUT_MS / 60_000;
-            format!(
-                "later WAL was archived more than {minutes} minutes ago, so no node still has these segments"
-            )
-        })
+    gaps.iter()
+        .find_map(|gap| discard_reason(gap, wal).or_else(|| overdue_reason(gap, wal, now)))
+}
+
+/// Does not use the gap's own reason, which is only a guess if a record is damaged.
+fn discard_reason(gap: &WalGap, wal: &Inventory) -> Option<String> {
+    let discarded = wal.discarded.iter().find(|discarded| {
+        let mut names = discarded.segments.iter().map(String::as_str);
+        names.any(|name| (gap.first.as_str()..=gap.last.as_str()).contains(&name))
+    })?;
+    Some(format!("discarded by {}: {}", discarded.node, discarded.why))
+}
+
+fn overdue_reason(gap: &WalGap, wal: &Inventory, now: WallTime) -> Option<String> {
+    let last = last_segment_number(gap, wal)?;
+    let later = wal
+        .written_ms
+        .iter()
+        .filter(|((timeline, number), _)| *timeline >= gap.timeline && *number > last);
+    let later_wal_archived_ms = later.map(|(_, written)| *written).min()?;
+    let minutes = MISSING_WAL_TIMEOUT_MS / 60_000;
+    is_overdue(later_wal_archived_ms, now).then(|| {
+        format!("later WAL was archived more than {minutes} minutes ago, so no node still has these segments")
     })
 }
 

@@ -7,8 +7,10 @@
 //! A scheduled backup runs under a claim: the cluster's record that the job is assigned to this node. An `incarnation`
 //! is the part of a repository that belongs to one cluster name and system identifier.
 
+mod polling;
+
 use crate::Archive;
-use crate::backup::archiving::{self, StallTimer};
+use crate::backup::archiving;
 use crate::backup::backup_wal_wait::{self, BackupWalStatus};
 use crate::backup::error::{BackupError, Busy, SwitchWalError};
 use crate::backup::incremental::{self, BackupScope};
@@ -28,15 +30,6 @@ use tokio::sync::watch;
 use tonic::transport::Endpoint;
 use units::Size;
 
-/// After this long, a WAL switch is requested to close the segment that contains the backup's end.
-const SWITCH_AFTER: Duration = Duration::from_secs(1);
-/// After this long, the archivers are asked why the WAL has not arrived.
-const DIAGNOSE_AFTER: Duration = Duration::from_secs(3);
-const MIN_POLL_DELAY: Duration = Duration::from_millis(200);
-/// Each poll lists the repository, so the interval grows by this step, up to the maximum.
-const POLL_INTERVAL_STEP: Duration = Duration::from_secs(1);
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
-
 /// Tracks the running or most recent backup of this node.
 #[derive(Default)]
 pub(crate) struct BackupTracker {
@@ -51,8 +44,7 @@ impl BackupTracker {
     pub(crate) fn running(&self) -> Option<String> {
         let current = self.current.lock();
         let (id, progress) = current.as_ref()?;
-        // `has_changed` fails once the sender is dropped, which means that the job has ended or was canceled.
-        let is_running = progress.borrow().outcome.is_none() && progress.has_changed().is_ok();
+        let is_running = is_running(progress);
         let resumed = self.resumed.lock().clone();
         is_running.then(|| resumed.unwrap_or_else(|| id.clone()))
     }
@@ -69,8 +61,7 @@ impl BackupTracker {
             if current_id == id {
                 return Ok(progress.clone());
             }
-            // Another backup is still running if it has no outcome yet and its job still holds the sender.
-            if progress.borrow().outcome.is_none() && progress.has_changed().is_ok() {
+            if is_running(progress) {
                 return Err(Busy {
                     id: current_id.clone(),
                 });
@@ -81,6 +72,11 @@ impl BackupTracker {
         *current = Some((id.to_owned(), progress.clone()));
         Ok(progress)
     }
+}
+
+fn is_running(progress: &watch::Receiver<BackupProgress>) -> bool {
+    // `has_changed` fails once the sender is dropped, which means that the job has ended or was canceled.
+    progress.borrow().outcome.is_none() && progress.has_changed().is_ok()
 }
 
 /// Checks with the cluster that this node's claim on the job is still valid.
@@ -124,19 +120,7 @@ pub(crate) async fn run_scheduled(
     let outcome = job.run(max_rate_kb).await;
     job.report_outcome(outcome.as_ref());
     let entry = outcome?;
-    let description = format!(
-        "{}{} ({} stored), {} to {} on timeline {}{}",
-        job.describe_kind(&entry),
-        Size(entry.bytes),
-        Size(entry.stored_bytes),
-        entry.start,
-        entry.stop,
-        entry.timeline,
-        job.warnings
-            .get()
-            .and_then(|all| Some(format!("; warning: {}", all.first()?)))
-            .unwrap_or_default()
-    );
+    let description = job.describe(&entry);
     Ok((entry.id, description))
 }
 
@@ -256,12 +240,11 @@ impl BackupJob {
         repositories: &[Repository],
         incarnation: &IncarnationKey,
     ) -> Result<Option<BackupMetadata>, BackupError> {
-        let earlier_attempts = self
-            .scheduled
-            .as_ref()
-            .map(|scheduled| scheduled.earlier_attempts.clone());
+        let Some(scheduled) = &self.scheduled else {
+            return Ok(None);
+        };
+        let mut earlier_attempts = scheduled.earlier_attempts.clone();
         // Skip any attempt whose WAL is lost, because its backup cannot be restored.
-        let mut earlier_attempts = earlier_attempts.unwrap_or_default();
         while !earlier_attempts.is_empty() {
             let found = finish_backup(repositories, incarnation, &earlier_attempts).await?;
             let Some(entry) = found else { break };
@@ -287,13 +270,13 @@ impl BackupJob {
         incarnation: &IncarnationKey,
         entry: &BackupMetadata,
     ) -> Result<BackupWalStatus, BackupError> {
-        let patient = Vec::from_iter(
+        let with_retries = Vec::from_iter(
             repositories
                 .iter()
                 .map(|it| it.with_retry_time(repository::BACKUP_RETRY_TIME)),
         );
         let view = (self.archive.view)();
-        Ok(backup_wal_wait::check_wal(&patient, incarnation, entry, &view, stamp()).await?)
+        Ok(backup_wal_wait::check_wal(&with_retries, incarnation, entry, &view, stamp()).await?)
     }
 
     /// Records and reports why this backup is full although an incremental one was expected.
@@ -302,6 +285,22 @@ impl BackupJob {
         self.update_progress(|progress| progress.message = format!("full backup: {why}"));
         // Keep the first reason.
         let _ = self.full_reason.set(why);
+    }
+
+    fn describe(&self, entry: &BackupMetadata) -> String {
+        let mut description = format!(
+            "{}{} ({} stored), {} to {} on timeline {}",
+            self.describe_kind(entry),
+            Size(entry.bytes),
+            Size(entry.stored_bytes),
+            entry.start,
+            entry.stop,
+            entry.timeline
+        );
+        if let Some(warning) = self.warnings.get().and_then(|all| all.first()) {
+            description += &format!("; warning: {warning}");
+        }
+        description
     }
 
     /// Describes the kind of backup for the event text. Empty for a regular full backup.
@@ -313,98 +312,10 @@ impl BackupJob {
         }
     }
 
-    /// Waits until every repository has the WAL up to the backup's end, without which the backup is unusable.
-    async fn wait_for_wal(
-        &self,
-        repositories: &[Repository],
-        incarnation: &IncarnationKey,
-        entry: &BackupMetadata,
-    ) -> Result<(), BackupError> {
-        let begun = Instant::now();
-        // Archiving has advanced if the repository has more of the backup's WAL (`stored`), or if this node has
-        // archived any file (`archived` counts them). Either restarts `timer`.
-        let (mut last_stored, mut timer) = (None, StallTimer::start(begun));
-        let (mut is_switched, mut switch_error) = (false, None);
-        let mut poll_interval = POLL_INTERVAL_STEP;
-        let mut archived_files = self.archive.pusher.archived();
-        let mut archived_count = *archived_files.borrow();
-        loop {
-            // Archiving an earlier backlog also counts as progress, although those segments are not listed.
-            if *archived_files.borrow() != archived_count {
-                timer = StallTimer::start(Instant::now());
-            }
-            archived_count = *archived_files.borrow_and_update();
-            let checked_at = Instant::now();
-            // `gap` is a range of needed segments that `repository` still lacks.
-            let (repository, gap) = match self.check_wal(repositories, incarnation, entry).await? {
-                BackupWalStatus::Archived => return Ok(()),
-                BackupWalStatus::Missing {
-                    repository,
-                    gap,
-                    stored,
-                } => {
-                    if last_stored.replace(stored) != Some(stored) {
-                        timer = StallTimer::start(Instant::now());
-                    }
-                    (repository, gap)
-                }
-                // Fail now, so that this backup does not delay the next one.
-                BackupWalStatus::Lost(why) => {
-                    return Err(BackupError::WalLost {
-                        backup: entry.id.clone(),
-                        why,
-                        scheduled: self.scheduled.is_some(),
-                    });
-                }
-            };
-            // A slow check has waited out an outage of the store, from which the archivers need time to recover.
-            if checked_at.elapsed() >= MAX_POLL_INTERVAL {
-                timer = StallTimer::start(Instant::now());
-            }
-            // Ask the primary, without a checkpoint, to close the segment that contains the backup's end.
-            if !is_switched && begun.elapsed() >= SWITCH_AFTER {
-                switch_error = self.switch_wal(false).await.err();
-                is_switched = switch_error.is_none();
-            }
-            let obstacle = match begun.elapsed() >= DIAGNOSE_AFTER {
-                true => archiving::obstacle(&self.archive).await,
-                false => None,
-            };
-            let cause = match (&obstacle, &switch_error) {
-                (Some(obstacle), _) => obstacle.to_string(),
-                (None, Some(error)) => format!("could not switch WAL on the primary: {error}"),
-                (None, None) => "no archiver reports an error".to_owned(),
-            };
-            // The next attempt of a scheduled backup reuses the stored data.
-            if timer.has_expired(obstacle.is_some(), Instant::now()) {
-                return Err(BackupError::WalNotArchived {
-                    repository,
-                    first: gap.first,
-                    last: gap.last,
-                    cause,
-                });
-            }
-            self.update_progress(|progress| {
-                progress.message = format!("{} to {} in {repository}", gap.first, gap.last);
-                if obstacle.is_some() || switch_error.is_some() {
-                    progress.message += &format!(" ({cause})");
-                }
-            });
-            // Each poll lists the repository, so poll early only when this node has archived a file.
-            tokio::time::sleep(MIN_POLL_DELAY).await;
-            let notified = tokio::time::timeout(poll_interval, archived_files.changed()).await;
-            // A closed channel returns at once, so sleep instead.
-            if matches!(notified, Ok(Err(_))) {
-                tokio::time::sleep(poll_interval).await;
-            }
-            poll_interval = (poll_interval + POLL_INTERVAL_STEP).min(MAX_POLL_INTERVAL);
-        }
-    }
-
-    /// Asks the primary to switch to a new WAL segment, optionally after a checkpoint.
-    pub(crate) async fn switch_wal(&self, checkpoint: bool) -> Result<(), SwitchWalError> {
+    /// Asks the primary to switch to a new WAL segment.
+    pub(crate) async fn switch_wal(&self) -> Result<(), SwitchWalError> {
         let request = SwitchWalRequest {
-            checkpoint,
+            checkpoint: false,
             position_only: false,
         };
         self.ask_primary(request).await.map(drop)

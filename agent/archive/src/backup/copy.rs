@@ -7,8 +7,8 @@ use crate::backup::error::BackupError;
 use crate::backup::moved_databases::DatabaseLocations;
 use crate::backup::source_damage;
 use agent_core::cluster::{EventKind, JobKind, ProcedureKind, WorkUnit};
-use agent_ports::SourceFacts;
 use agent_ports::wall_time::now_ms;
+use agent_ports::{BackupStopped, SourceFacts};
 use repository::{
     BackupMetadata, BackupWal, CopyOptions, IncarnationKey, Progress, ProgressMeter, Repository, WalRange,
 };
@@ -37,10 +37,6 @@ impl BackupJob {
             ..
         } = server_facts;
         let major = server_version / 10_000;
-        let locate_databases = || {
-            let data_dir = config.data_dir.clone();
-            tokio::task::spawn_blocking(move || DatabaseLocations::read(&data_dir, major))
-        };
         let mut warnings = Vec::new();
         let behind_bytes = self.wait_for_replay(&server_facts, &mut warnings).await?;
         let mut writer = self
@@ -49,7 +45,7 @@ impl BackupJob {
         let meter = writer.meter();
 
         // A move forces a checkpoint before it removes anything, so one that has ended by now is not replayed.
-        let locations = locate_databases().await??;
+        let locations = self.locate_databases(major).await?;
         // So does the copy of a template, before it commits.
         let established = source.database_oids().await?;
         let session = source.start_backup().await?;
@@ -70,17 +66,13 @@ impl BackupJob {
             error = session.failure() => return Err(error.into()),
             never = self.keep_reporting(&meter, begun) => match never {},
         };
-        let later_locations = locate_databases().await??;
+        let later_locations = self.locate_databases(major).await?;
         if let Some(oid) = locations.moved_before(&later_locations) {
             return Err(BackupError::DatabaseMoved { oid });
         }
         let stopped = session.stop().await?;
         drop(session);
-        let wal = Vec::from_iter(stopped.wal.iter().map(|(timeline, range)| WalRange {
-            timeline: *timeline,
-            start: range.start,
-            stop: range.end,
-        }));
+        let wal = wal_ranges(&stopped);
         if let Some(repository) = repositories.first()
             && later_locations.has_one_besides(&established)
         {
@@ -106,14 +98,8 @@ impl BackupJob {
         }
 
         // Damage does not fail the backup, because the rest of the data may be needed.
-        let damage = source_damage::find(
-            source,
-            &config.data_dir,
-            &mut required,
-            (&copied, check),
-            &stopped,
-        )
-        .await?;
+        let damage =
+            source_damage::find(source, &config.data_dir, &mut required, &copied, check, &stopped).await?;
         warnings.extend(
             damage
                 .iter()
@@ -128,19 +114,8 @@ impl BackupJob {
         let finishing =
             runtime.run(async move { writer.finish_copy(copied, &stopped.label, &wal, now_ms()).await });
         let entry = finishing.await??;
-        if let Some(first) = entry.damage.first() {
-            let text = format!(
-                "{}: backup \"{}\" contains damaged data: {first}",
-                config.node, entry.id
-            );
-            self.archive.pusher.report_damage(EventKind::DataDamaged, text);
-        }
-        let differences = (self.archive.view)().differences;
-        if differences.nodes.contains(&config.node) {
-            warnings
-                .push("this node differs from the primary, so the backup may restore wrong rows".to_owned());
-            differences.mark_backups(&self.archive).await;
-        }
+        self.report_damage(&entry);
+        warnings.extend(self.mark_if_node_differs().await);
         self.warnings.get_or_init(|| warnings);
         let progress = meter.read();
         self.report_copy(progress, begun);
@@ -152,6 +127,31 @@ impl BackupJob {
             "copied the data directory"
         );
         Ok(entry)
+    }
+
+    async fn locate_databases(&self, major: u32) -> Result<DatabaseLocations, BackupError> {
+        let data_dir = self.archive.config.data_dir.clone();
+        Ok(tokio::task::spawn_blocking(move || DatabaseLocations::read(&data_dir, major)).await??)
+    }
+
+    fn report_damage(&self, entry: &BackupMetadata) {
+        if let Some(first) = entry.damage.first() {
+            let text = format!(
+                "{}: backup \"{}\" contains damaged data: {first}",
+                self.archive.config.node, entry.id
+            );
+            self.archive.pusher.report_damage(EventKind::DataDamaged, text);
+        }
+    }
+
+    /// If this node is known to differ from the primary, marks the affected backups and returns a warning.
+    async fn mark_if_node_differs(&self) -> Option<String> {
+        let differences = (self.archive.view)().differences;
+        if !differences.nodes.contains(&self.archive.config.node) {
+            return None;
+        }
+        differences.mark_backups(&self.archive).await;
+        Some("this node differs from the primary, so the backup may restore wrong rows".to_owned())
     }
 
     async fn keep_reporting(&self, meter: &ProgressMeter, begun: Instant) -> Infallible {
@@ -182,4 +182,12 @@ impl BackupJob {
             progress.copy_elapsed_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         });
     }
+}
+
+fn wal_ranges(stopped: &BackupStopped) -> Vec<WalRange> {
+    Vec::from_iter(stopped.wal.iter().map(|(timeline, range)| WalRange {
+        timeline: *timeline,
+        start: range.start,
+        stop: range.end,
+    }))
 }

@@ -63,42 +63,74 @@ pub(crate) async fn find_parent_chain(
     history: Option<TimelineHistory>,
     chain_max: usize,
 ) -> Result<Result<Vec<BackupMetadata>, NoParent>, Error> {
-    // List each repository's backups, and those of them that are marked for deletion.
     let mut listings = Vec::new();
     for repository in repositories {
-        listings.push((
-            repository,
-            readable_backups(repository, incarnation).await?.0,
-            deletion_due_times(repository, incarnation).await?,
-        ));
+        listings.push(Listing::read(repository, incarnation).await?);
     }
-    // A parent must be in every repository, so the first one's backups are the candidates. Try the newest first.
-    let candidates = listings.first().map_or(&[][..], |(_, entries, _)| entries);
-    'candidates: for candidate in candidates.iter().rev() {
-        for (repository, entries, expiring) in &listings {
-            // List the archived WAL against which the candidate is checked, and add the current timeline's history.
-            let mut archived = inventory_for(repository, incarnation, candidate).await?;
-            archived
-                .histories
-                .extend(history.clone().map(|history| (timeline, history)));
-            if !can_be_parent(candidate, entries, &archived, expiring, timeline) {
-                continue 'candidates;
+    // A parent must be in every repository, so the first one's backups are the candidates.
+    let Some(first) = listings.first() else {
+        return Ok(Err(NoParent::NoCandidate));
+    };
+    for candidate in first.backups.iter().rev() {
+        if can_be_parent_in_all(candidate, &listings, incarnation, timeline, history.as_ref()).await? {
+            // Only the newest usable backup is considered. If its chain must not be continued, the next backup is full.
+            let objection = listings
+                .iter()
+                .find_map(|listing| reason_for_full(&listing.backups, &candidate.id, chain_max));
+            if let Some(why) = objection {
+                return Ok(Err(why));
             }
+            let parent_chain = chain(&first.backups, &candidate.id).unwrap_or_default();
+            return Ok(Ok(parent_chain.into_iter().cloned().collect()));
         }
-        // Only the newest usable backup is considered. If its chain must not be continued, the next backup is full.
-        let mut reasons = listings
-            .iter()
-            .filter_map(|(_, entries, _)| reason_for_full(entries, &candidate.id, chain_max));
-        return Ok(match reasons.next() {
-            Some(why) => Err(why),
-            None => Ok(chain(candidates, &candidate.id)
-                .into_iter()
-                .flatten()
-                .cloned()
-                .collect()),
-        });
     }
     Ok(Err(NoParent::NoCandidate))
+}
+
+/// The backups of one repository.
+struct Listing<'a> {
+    repository: &'a Repository,
+    /// Oldest first.
+    backups: Vec<BackupMetadata>,
+    /// When each backup that is marked for deletion is due.
+    expiring: BTreeMap<String, i64>,
+}
+
+impl<'a> Listing<'a> {
+    async fn read(repository: &'a Repository, incarnation: &IncarnationKey) -> Result<Listing<'a>, Error> {
+        let (backups, _unreadable) = readable_backups(repository, incarnation).await?;
+        let expiring = deletion_due_times(repository, incarnation).await?;
+        Ok(Listing {
+            repository,
+            backups,
+            expiring,
+        })
+    }
+}
+
+async fn can_be_parent_in_all(
+    candidate: &BackupMetadata,
+    listings: &[Listing<'_>],
+    incarnation: &IncarnationKey,
+    timeline: TimelineId,
+    history: Option<&TimelineHistory>,
+) -> Result<bool, Error> {
+    for listing in listings {
+        let mut archived = inventory_for(listing.repository, incarnation, candidate).await?;
+        if let Some(history) = history {
+            archived.histories.insert(timeline, history.clone());
+        }
+        if !can_be_parent(
+            candidate,
+            &listing.backups,
+            &archived,
+            &listing.expiring,
+            timeline,
+        ) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Why the chain that ends with backup `id` must not be continued.

@@ -24,6 +24,37 @@ struct Suspect<'a> {
     next: Option<&'a str>,
 }
 
+impl Suspect<'_> {
+    /// Returns false if the relation was dropped, has grown or was truncated since `before` was read.
+    fn is_confirmed(&self, data_dir: &Path, before: &RequiredFiles, after: &RequiredFiles) -> bool {
+        if after.min_bytes.get(self.required) != before.min_bytes.get(self.required) {
+            return false;
+        }
+        let Some(next) = self.next else { return true };
+        let size = |path: &str| {
+            os_account::scope(|| data_dir.join(path).metadata())
+                .ok()
+                .map(|it| it.len())
+        };
+        size(next) > Some(0) && size(&self.path) == self.bytes && size(next) > Some(0)
+    }
+
+    fn into_finding(self) -> Finding {
+        let Suspect { path, bytes, .. } = self;
+        let state = if bytes.is_some() { "too short" } else { "missing" };
+        Finding {
+            text: format!("file \"{path}\" is {state}"),
+            path,
+        }
+    }
+}
+
+/// Damage in the file at `path`.
+struct Finding {
+    path: String,
+    text: String,
+}
+
 fn suspects<'a>(
     required: &'a RequiredFiles,
     sizes: &BTreeMap<&'a str, u64>,
@@ -62,65 +93,54 @@ pub(crate) async fn find(
     source: &dyn BackupSource,
     data_dir: &Path,
     required: &mut RequiredFiles,
-    (copied, check): (&CopiedFiles, PageCheck),
+    copied: &CopiedFiles,
+    check: PageCheck,
     stopped: &BackupStopped,
 ) -> Result<Vec<String>, PortError> {
-    let mut found = Vec::new();
     let mut suspects = suspects(required, &copied.sizes().collect(), check);
     let mut again = RequiredFiles::default();
     if !suspects.is_empty() {
         again = source.required_files().await?;
-        let size = |path: &str| {
-            os_account::scope(|| data_dir.join(path).metadata())
-                .ok()
-                .map(|it| it.len())
-        };
-        // A relation that has grown or was truncated meanwhile has other sizes by now.
-        suspects.retain(|it| {
-            again.min_bytes.get(it.required) == required.min_bytes.get(it.required)
-                && it.next.is_none_or(|next| {
-                    size(next) > Some(0) && size(&it.path) == it.bytes && size(next) > Some(0)
-                })
-        });
+        suspects.retain(|it| it.is_confirmed(data_dir, required, &again));
     }
-    for Suspect { path, bytes, .. } in suspects {
-        let state = if bytes.is_some() { "too short" } else { "missing" };
-        found.push((format!("file \"{path}\" is {state}"), path));
-    }
+    let mut findings = Vec::from_iter(suspects.into_iter().map(Suspect::into_finding));
     // If checksums were turned off meanwhile, an incorrect one means nothing.
-    for DamagedPage { path, block } in copied
-        .damaged_pages
-        .iter()
-        .filter(|_| stopped.page_check >= check)
-    {
-        found.push((
-            format!("invalid page in file \"{path}\", block {block}"),
-            path.clone(),
-        ));
+    if stopped.page_check >= check {
+        findings.extend(copied.damaged_pages.iter().map(invalid_page));
     }
-    let end = stopped.wal.last().map(|(_, wal)| wal.end);
-    if let Some((lsn, DamagedPage { path, block })) =
-        copied.newest_page.as_ref().filter(|(lsn, _)| Some(*lsn) > end)
-    {
-        let text =
-            format!("block {block} of file \"{path}\" has LSN {lsn}, which is after the end of the WAL");
-        found.push((text, path.clone()));
-    }
-    for (known, later) in [
-        (&mut required.damaged, again.damaged),
-        (&mut required.unchecked, again.unchecked),
-    ] {
-        let new = Vec::from_iter(later.into_iter().filter(|it| !known.contains(it)));
-        known.extend(new);
-    }
+    findings.extend(page_after_wal_end(copied, stopped));
+    append_new(&mut required.damaged, again.damaged);
+    append_new(&mut required.unchecked, again.unchecked);
+
     let mut described = required.damaged.clone();
-    for (text, path) in found.into_iter().take(MAX_FINDINGS) {
+    for Finding { path, text } in findings.into_iter().take(MAX_FINDINGS) {
         described.push(match source.relation_of(&path).await {
             Some(relation) => format!("{relation}: {text}"),
             None => text,
         });
     }
     Ok(described)
+}
+
+fn invalid_page(DamagedPage { path, block }: &DamagedPage) -> Finding {
+    Finding {
+        path: path.clone(),
+        text: format!("invalid page in file \"{path}\", block {block}"),
+    }
+}
+
+fn page_after_wal_end(copied: &CopiedFiles, stopped: &BackupStopped) -> Option<Finding> {
+    let (lsn, DamagedPage { path, block }) = copied.newest_page.as_ref()?;
+    let wal_end = stopped.wal.last().map(|(_, wal)| wal.end);
+    (Some(*lsn) > wal_end).then(|| Finding {
+        path: path.clone(),
+        text: format!("block {block} of file \"{path}\" has LSN {lsn}, which is after the end of the WAL"),
+    })
+}
+
+fn append_new(known: &mut Vec<String>, mut later: Vec<String>) {
+    later.retain(|it| !known.contains(it));
+    known.extend(later);
 }
 
 #[cfg(test)]
