@@ -352,21 +352,17 @@ impl Fetcher {
         let (usable, last_error) = self.repository_set.usable(&incarnation).await;
         // The `plain` handle lacks this agent's data key, which is needed only for writing WAL.
         let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.plain).collect();
-        let (found, last_error) = self
+        let found = self
             .fetch_from_repositories(&repositories, &incarnation, name, system_id, last_error)
-            .await;
-        match (found, last_error) {
-            (Some(content), _) => {
-                self.counters.lock().from_repositories += 1;
-                Ok(Some(Arc::new(content)))
-            }
-            (None, Some(error)) => Err(error.into()),
-            (None, None) => Ok(None),
+            .await?;
+        if found.is_some() {
+            self.counters.lock().from_repositories += 1;
         }
+        Ok(found.map(Arc::new))
     }
 
     /// Fetches a file from the first repository that has it intact. If one is slow, the next is tried concurrently.
-    /// Returns the content, or else the last error other than a missing file, which starts out as `last_error`.
+    /// If none has it, fails with the last error other than a missing file, which starts out as `last_error`.
     async fn fetch_from_repositories(
         &self,
         repositories: &[Repository],
@@ -374,7 +370,7 @@ impl Fetcher {
         name: WalName,
         system_id: SystemId,
         mut last_error: Option<Error>,
-    ) -> (Option<Vec<u8>>, Option<Error>) {
+    ) -> Result<Option<Vec<u8>>, Error> {
         // Ask the repositories in order. Those whose copy is missing or damaged are repaired from the one that has it.
         let mut untried = repositories.iter();
         let mut requests = FuturesUnordered::new();
@@ -385,7 +381,7 @@ impl Fetcher {
                     Some(repository) => {
                         requests.push(read_verified_wal(repository, incarnation, name, system_id))
                     }
-                    None => return (None, last_error),
+                    None => return last_error.map_or(Ok(None), Err),
                 }
             }
             // The answer is `None` if `HEDGE_DELAY` passes first. The next repository is then asked as well.
@@ -396,7 +392,7 @@ impl Fetcher {
             match answer {
                 Some((repository, Ok(content))) => {
                     self.spawn_repairs(&needing_repair, repository, incarnation, name);
-                    return (Some(content), None);
+                    return Ok(Some(content));
                 }
                 Some((repository, Err(error))) if error.is_missing() => {
                     needing_repair.push(repository.clone())
@@ -451,7 +447,7 @@ impl Fetcher {
         segment: Segment,
         view: &ArchiveView,
         incarnation: &IncarnationKey,
-    ) -> BTreeMap<pg_formats::TimelineId, TimelineHistory> {
+    ) -> BTreeMap<TimelineId, TimelineHistory> {
         let mut histories = BTreeMap::new();
         let Some((system_id, _)) = self.source.identity() else {
             return histories;
@@ -463,25 +459,37 @@ impl Fetcher {
             .iter()
             .filter(|(timeline, _)| *timeline > segment.timeline);
         for (timeline, _) in later {
-            let name = WalName::History(*timeline);
-            let mut content =
-                local_wal::history(&self.config.data_dir, *timeline).map(|(_, content)| content);
-            if content.is_none() {
-                content = self.peers.fetch(view, name, system_id).await;
-            }
-            if content.is_none() {
-                for opened in self.repository_set.usable(incarnation).await.0 {
-                    if let Ok(fetched) = opened.plain.get_wal(incarnation, name).await {
-                        content = Some(fetched.content);
-                        break;
-                    }
-                }
-            }
+            let content = self
+                .find_history_file(*timeline, view, incarnation, system_id)
+                .await;
             let history = content
                 .and_then(|content| TimelineHistory::parse(*timeline, &String::from_utf8_lossy(&content)));
             histories.extend(history.map(|history| (*timeline, history)));
         }
         histories
+    }
+
+    async fn find_history_file(
+        &self,
+        timeline: TimelineId,
+        view: &ArchiveView,
+        incarnation: &IncarnationKey,
+        system_id: SystemId,
+    ) -> Option<Vec<u8>> {
+        if let Some((_, content)) = local_wal::history(&self.config.data_dir, timeline) {
+            return Some(content);
+        }
+        let name = WalName::History(timeline);
+        if let Some(content) = self.peers.fetch(view, name, system_id).await {
+            return Some(content);
+        }
+        let (usable, _) = self.repository_set.usable(incarnation).await;
+        for opened in usable {
+            if let Ok(fetched) = opened.plain.get_wal(incarnation, name).await {
+                return Some(fetched.content);
+            }
+        }
+        None
     }
 }
 

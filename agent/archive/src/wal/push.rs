@@ -9,6 +9,7 @@
 
 mod kept_command;
 mod outage;
+mod store;
 
 use crate::ArchiveConfig;
 use crate::cluster_view::ArchiveView;
@@ -17,31 +18,24 @@ use crate::wal::counters::{ArchiveCounters, PushError};
 use crate::wal::discarded_wal::DiscardList;
 use crate::wal::ready_queue::Backlog;
 use crate::wal::stalls::RunningUploads;
-use crate::wal::timeline_check::{Origin, TimelineStatus, classify_segment, origin};
+use crate::wal::timeline_check::{Origin, origin};
 use agent_core::cluster::EventKind;
 use agent_ports::BackupSource;
-use agent_ports::wall_time::{now, stamp};
-use futures::future::{BoxFuture, FutureExt, Shared, join_all};
+use agent_ports::wall_time::stamp;
+use futures::future::{BoxFuture, FutureExt, Shared};
 use parking_lot::Mutex;
-use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId};
-use repository::{
-    Error, IncarnationKey, PutOutcome, Repository, WalDamage, WalFault, WalFileContent, WalName, WalSource,
-    show_time,
-};
+use repository::{PutOutcome, WalFileContent, WalName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 use tokio::sync::watch;
 
 /// The number of files that are archived ahead of the requested one.
 const MAX_PUSH_AHEAD: usize = 3;
-/// How long a standby lets the primary archive a segment first.
-const PRIMARY_HEAD_START: Duration = Duration::from_secs(3);
-const HEAD_START_POLL: Duration = Duration::from_millis(250);
 /// The timeout of a push while the server is shutting down and waiting for it.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -76,9 +70,17 @@ type PendingPush = Shared<BoxFuture<'static, Outcome>>;
 
 /// A push that was started before the server requested it.
 struct EarlyPush {
-    /// The file's size, inode and modification time when the push started.
-    fingerprint: Option<(u64, u64, i64)>,
+    /// The state of the file when the push started.
+    fingerprint: Option<FileFingerprint>,
     pending: PendingPush,
+}
+
+#[derive(PartialEq)]
+struct FileFingerprint {
+    bytes: u64,
+    inode: u64,
+    mtime: i64,
+    mtime_nsec: i64,
 }
 
 impl Pusher {
@@ -145,7 +147,6 @@ impl Pusher {
             self.note_failure(path, &error);
             return Err(Arc::new(error));
         };
-        // Look up the files that follow this one, and the number of segments that are waiting.
         let (next, waiting_segments) = self.backlog_after(name);
         let mut is_over_limit = self.exceeds_queue_limit(waiting_segments);
         let is_stopping = self.source.identity().is_some_and(|(_, stopping)| stopping);
@@ -168,8 +169,6 @@ impl Pusher {
         if self.ahead.lock().is_empty() {
             self.spare_buffers.lock().clear();
         }
-        // Record the outcome. After a failure, discard the segment if the backlog is over its limit, and otherwise keep
-        // the other repositories current and report the error.
         let now_ms = stamp().0;
         match outcome {
             Ok(stored) => {
@@ -186,18 +185,22 @@ impl Pusher {
                     self.drain_to_other_repositories(failing);
                 }
                 self.note_failure(&name.to_string(), &error);
-                // These are expected while the agent starts or stops, or the primary changes.
-                let expected = matches!(
-                    *error,
-                    PushError::TimelinePending { .. } | PushError::Interrupted | PushError::NoClusterId
-                ) || (self.view)().cluster_id.is_empty();
-                if expected {
-                    tracing::info!(file = %name, %error, "WAL archiving postponed");
-                } else {
-                    tracing::warn!(file = %name, %error, "could not archive WAL file; PostgreSQL keeps it and will retry");
-                }
+                self.log_failure(name, &error);
                 Err(error)
             }
+        }
+    }
+
+    fn log_failure(&self, name: WalName, error: &PushError) {
+        // These are expected while the agent starts or stops, or the primary changes.
+        let is_expected = matches!(
+            error,
+            PushError::TimelinePending { .. } | PushError::Interrupted | PushError::NoClusterId
+        ) || (self.view)().cluster_id.is_empty();
+        if is_expected {
+            tracing::info!(file = %name, %error, "WAL archiving postponed");
+        } else {
+            tracing::warn!(file = %name, %error, "could not archive WAL file; PostgreSQL keeps it and will retry");
         }
     }
 
@@ -282,14 +285,14 @@ impl Pusher {
         }
     }
 
-    fn file_fingerprint(&self, name: WalName) -> Option<(u64, u64, i64)> {
+    fn file_fingerprint(&self, name: WalName) -> Option<FileFingerprint> {
         let metadata = std::fs::metadata(self.path(name)).ok()?;
-        Some((
-            metadata.len(),
-            metadata.ino(),
-            // Pack seconds and nanoseconds, which fit in 30 bits, into one number.
-            metadata.mtime_nsec() ^ (metadata.mtime() << 30),
-        ))
+        Some(FileFingerprint {
+            bytes: metadata.len(),
+            inode: metadata.ino(),
+            mtime: metadata.mtime(),
+            mtime_nsec: metadata.mtime_nsec(),
+        })
     }
 
     pub(crate) fn path(&self, name: WalName) -> std::path::PathBuf {
@@ -334,194 +337,4 @@ impl Pusher {
         }
         stored
     }
-
-    /// Stores a validated file in every repository except those in `excluded`. `damage` is the defect found in its WAL
-    /// records, if any.
-    async fn put(
-        self: &Arc<Self>,
-        name: WalName,
-        file: &WalFileContent,
-        damage: Option<WalDamage>,
-        system_id: SystemId,
-        excluded: &BTreeSet<String>,
-    ) -> Result<PutOutcome, PushError> {
-        let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
-        if file.is_placeholder() {
-            // The agent wrote this placeholder for a skipped timeline number. Only running servers need it.
-            return Ok(PutOutcome::AlreadyStored);
-        }
-        // Fail with a distinct error, because a repository error would allow the segment to be discarded.
-        if (self.view)().cluster_id.is_empty() {
-            return Err(PushError::NoClusterId);
-        }
-        // Write to the usable repositories even if others are failing. The server retries until all have the file.
-        let (usable, mut last_error) = self.repository_set.usable_without(&incarnation, excluded).await;
-        // The `wal` handle encrypts with this agent's WAL data key, if the repository is encrypted.
-        let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.wal).collect();
-        let view = (self.view)();
-        // The metadata that is stored with the file. An epoch is the numbered tenure of a primary.
-        let mut source = WalSource {
-            incarnation,
-            node: self.config.node.clone(),
-            epoch: view.epoch,
-            now: wall_clock(),
-            diverged: false,
-        };
-        // A segment past the end of its timeline is stored separately. Otherwise, a standby lets the primary go first.
-        if let WalName::Segment(segment) = name {
-            let end = Lsn(segment.start(file.segment_bytes).0 + file.segment_bytes);
-            source.diverged = self
-                .is_diverged(segment.timeline, end, &view, &source.incarnation, &repositories)
-                .await?
-                .ok_or_else(|| PushError::TimelinePending {
-                    name: name.to_string(),
-                })?;
-            if last_error.is_none()
-                && !view.is_holder
-                && !source.diverged
-                && self.archived_by_another(&repositories, file, &source).await
-            {
-                return Ok(PutOutcome::AlreadyStored);
-            }
-        }
-        let puts = repositories.iter().map(|repository| {
-            self.uploads
-                .track(repository.name(), repository.put_wal(file, &source))
-        });
-        // Combine the results of all repositories, and report any damage that they found or repaired (`wal-mended`).
-        let mut outcome = PutOutcome::AlreadyStored;
-        for (stored, repository) in join_all(puts).await.into_iter().zip(&repositories) {
-            match stored {
-                Ok(stored @ PutOutcome::Written(_)) => outcome = stored,
-                Ok(PutOutcome::AlreadyStored) => {}
-                Ok(PutOutcome::Repaired(bytes)) => {
-                    outcome = PutOutcome::Written(bytes);
-                    let (repository, node) = (repository.name(), &self.config.node);
-                    let text = format!(
-                        "{node}: repaired damaged WAL file \"{name}\" in repository \"{repository}\"; the \
-                         damaged copy is in quarantine/{node}"
-                    );
-                    self.report_damage(EventKind::WalRepaired, text);
-                }
-                // The local file is damaged, and the repository keeps its intact copy.
-                Ok(PutOutcome::Superseded(damage)) => {
-                    let (repository, node) = (repository.name(), &self.config.node);
-                    let text = format!(
-                        "{node}: {damage}; repository \"{repository}\" has an intact copy of \"{name}\""
-                    );
-                    self.report_damage(EventKind::WalDamaged, text);
-                }
-                Err(error @ Error::Conflict { .. }) => {
-                    tracing::error!(%error, "WAL file differs from the archived copy");
-                    last_error = Some(error);
-                }
-                Err(error) => last_error = last_error.or(Some(error)),
-            }
-        }
-        // A standby also archives the incomplete last segment of a timeline, so on a standby only a checksum failure
-        // counts as damage.
-        let is_damage =
-            |damage: &WalDamage| !source.diverged && (view.is_holder || damage.fault == WalFault::Checksum);
-        if let (PutOutcome::Written(_), Some(damage)) = (outcome, damage.filter(is_damage)) {
-            let node = &self.config.node;
-            let text = format!(
-                "{node}: {damage}; archived \"{name}\" anyway, and a node with an intact copy will replace it. \
-                 Check this node's disk, and take a new backup."
-            );
-            self.report_damage(EventKind::WalDamaged, text);
-        }
-        match last_error {
-            Some(error) => Err(error.into()),
-            None => Ok(outcome),
-        }
-    }
-
-    /// Returns whether the segment that ends at `end` is past the point where the cluster left `timeline`, or `None` if
-    /// that is not known yet.
-    pub(crate) async fn is_diverged(
-        &self,
-        timeline: TimelineId,
-        end: Lsn,
-        view: &ArchiveView,
-        incarnation: &IncarnationKey,
-        repositories: &[Repository],
-    ) -> Result<Option<bool>, Error> {
-        // `grants` lists the timelines that the cluster has reserved for its primaries. Load the history of each later
-        // one, from the local server or else from the repositories.
-        let later = view
-            .grants
-            .iter()
-            .map(|(later_timeline, _)| *later_timeline)
-            .filter(|later_timeline| *later_timeline > timeline);
-        let mut histories = BTreeMap::new();
-        for later_timeline in later {
-            let mut history = self.source.history_of(later_timeline);
-            for repository in repositories
-                .iter()
-                .take_while(|_| history.is_none())
-                .collect::<Vec<_>>()
-            {
-                history = history.or(history_in(repository, incarnation, later_timeline).await?);
-            }
-            histories.extend(history.map(|history| (later_timeline, history)));
-        }
-        Ok(
-            match classify_segment(timeline, end, view, |wanted_timeline| {
-                histories.get(&wanted_timeline).cloned()
-            }) {
-                TimelineStatus::InHistory => Some(false),
-                TimelineStatus::Diverged => Some(true),
-                TimelineStatus::Pending => None,
-            },
-        )
-    }
-
-    /// Waits briefly for the primary to archive the same segment, and returns whether every repository has it. After
-    /// one unsuccessful wait, later segments do not wait until one is found archived again.
-    async fn archived_by_another(
-        &self,
-        repositories: &[Repository],
-        file: &WalFileContent,
-        source: &WalSource,
-    ) -> bool {
-        let begun = Instant::now();
-        loop {
-            let checks = join_all(
-                repositories
-                    .iter()
-                    .map(|repository| repository.has_wal(file, source)),
-            )
-            .await;
-            if checks.iter().all(|found| matches!(found, Ok(true))) {
-                self.wait_for_primary.store(true, Ordering::Relaxed);
-                return true;
-            }
-            if begun.elapsed() >= PRIMARY_HEAD_START || !self.wait_for_primary.load(Ordering::Relaxed) {
-                self.wait_for_primary.store(false, Ordering::Relaxed);
-                return false;
-            }
-            tokio::time::sleep(HEAD_START_POLL).await;
-        }
-    }
-}
-
-async fn history_in(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-    timeline: TimelineId,
-) -> Result<Option<TimelineHistory>, Error> {
-    match repository.get_wal(incarnation, WalName::History(timeline)).await {
-        Ok(fetched) => {
-            let text = String::from_utf8_lossy(&fetched.content);
-            Ok(TimelineHistory::parse(timeline, &text))
-        }
-        Err(error) if error.is_missing() => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-/// Returns the current time as text, for the metadata of an archived file.
-pub(crate) fn wall_clock() -> String {
-    let since = now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    show_time(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
 }

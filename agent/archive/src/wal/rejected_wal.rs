@@ -4,15 +4,30 @@
 //! needs this copy. A fork is the point where the cluster left a timeline, and recovery needs no WAL past it.
 
 use crate::wal::counters::PushError;
-use crate::wal::push::{Pusher, wall_clock};
+use crate::wal::push::Pusher;
+use crate::wal::timeline_check::TimelineStatus;
 use agent_core::cluster::EventKind;
-use pg_formats::{Lsn, SystemId, TimelineHistory};
-use repository::{
-    Error, IncarnationKey, PutOutcome, Repository, WalFileContent, WalName, WalSource, has_pages_of,
-};
+use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId};
+use repository::{Error, IncarnationKey, PutOutcome, Repository, WalFileContent, WalName, has_pages_of};
 use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
+
+/// The invalid file, and the newest timeline history next to it in `pg_wal`.
+struct LocalFile {
+    content: Vec<u8>,
+    newest_history: Option<TimelineHistory>,
+}
+
+impl LocalFile {
+    fn is_past_fork(&self, timeline: TimelineId, end: Lsn) -> bool {
+        let fork = self
+            .newest_history
+            .as_ref()
+            .and_then(|history| history.end_of(timeline));
+        fork.is_some_and(|fork| end > fork)
+    }
+}
 
 impl Pusher {
     /// Decides whether archiving may continue past the invalid file `name`, which failed its check with `rejection`.
@@ -28,21 +43,7 @@ impl Pusher {
         if view.cluster_id.is_empty() {
             return Err(PushError::NoClusterId);
         }
-        // Read the file, and the newest timeline history next to it in `pg_wal`.
-        let path = self.path(name);
-        let reading = tokio::task::spawn_blocking(move || {
-            let mut content = Vec::new();
-            os_account::open(&path)?.read_to_end(&mut content)?;
-            Ok::<_, std::io::Error>((content, path.parent().and_then(newest_history)))
-        });
-        let (content, local_history) =
-            reading
-                .await
-                .map_err(|_| PushError::Interrupted)?
-                .map_err(|error| PushError::Read {
-                    name: name.to_string(),
-                    error,
-                })?;
+        let local = self.read_local_file(name).await?;
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
         let (usable, repository_error) = self.repository_set.usable(&incarnation).await;
         let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.wal).collect();
@@ -52,14 +53,14 @@ impl Pusher {
         let is_needed = match name {
             WalName::Segment(segment) => {
                 let end = Lsn(segment.start(segment_bytes).0.saturating_add(segment_bytes));
-                let diverged = self
-                    .is_diverged(segment.timeline, end, &view, &incarnation, &repositories)
+                let status = self
+                    .timeline_status(segment.timeline, end, &view, &incarnation, &repositories)
                     .await?;
                 // Also consult the local history. The replicated state lacks old timelines and, in a standby cluster,
                 // those of the source cluster.
-                let fork = local_history.and_then(|history| history.end_of(segment.timeline));
-                let is_past_fork = diverged == Some(true) || fork.is_some_and(|fork| end > fork);
-                if is_past_fork && !has_pages_of(segment, segment_bytes, &content) {
+                let is_past_fork =
+                    status == TimelineStatus::Diverged || local.is_past_fork(segment.timeline, end);
+                if is_past_fork && !has_pages_of(segment, segment_bytes, &local.content) {
                     // The file has no pages of this segment, so there is nothing to keep. A standby that fetches the
                     // fork's segment under the new timeline's name leaves such a file behind.
                     tracing::info!(file = %name, "skipping a recycled WAL segment past the end of its timeline");
@@ -79,17 +80,14 @@ impl Pusher {
                 return Err(PushError::Rejected(Arc::clone(rejection)));
             }
         }
-        // Keep this node's invalid file in the quarantine area of each repository, and report the damage.
-        let source = WalSource {
-            incarnation,
-            node: self.config.node.clone(),
-            epoch: view.epoch,
-            now: wall_clock(),
-            diverged: false,
-        };
+        let source = self.wal_source(incarnation, &view);
         let mut key = None;
         for repository in &repositories {
-            key = Some(repository.quarantine_wal(name, content.clone(), &source).await?);
+            key = Some(
+                repository
+                    .quarantine_wal(name, local.content.clone(), &source)
+                    .await?,
+            );
         }
         // Without any repository, the file could not be saved.
         let Some(key) = key else {
@@ -106,6 +104,23 @@ impl Pusher {
         );
         self.report_damage(EventKind::WalDamaged, text);
         Ok(PutOutcome::AlreadyStored)
+    }
+
+    async fn read_local_file(&self, name: WalName) -> Result<LocalFile, PushError> {
+        let path = self.path(name);
+        let reading = tokio::task::spawn_blocking(move || {
+            let mut content = Vec::new();
+            os_account::open(&path)?.read_to_end(&mut content)?;
+            Ok::<_, std::io::Error>(LocalFile {
+                content,
+                newest_history: path.parent().and_then(newest_history),
+            })
+        });
+        let read = reading.await.map_err(|_| PushError::Interrupted)?;
+        read.map_err(|error| PushError::Read {
+            name: name.to_string(),
+            error,
+        })
     }
 }
 

@@ -39,21 +39,11 @@ pub(crate) async fn serve(
     fetcher: Arc<Fetcher>,
     restore_source: Arc<RecoveryWalSource>,
 ) {
-    let mut warned = false;
-    let started = tokio::time::Instant::now();
-    let listener = loop {
-        match listen(&path, owner) {
-            Ok(listener) => break listener,
-            Err(error) => {
-                let directory_may_still_appear =
-                    error.kind() == std::io::ErrorKind::NotFound && started.elapsed() < DIRECTORY_GRACE;
-                if !warned && !directory_may_still_appear {
-                    warned = true;
-                    tracing::warn!(socket = %path.display(), %error, "could not listen on the WAL archiving socket; retrying");
-                }
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-        }
+    let listener = listen_with_retries(&path, owner).await;
+    let handler = Handler {
+        pusher,
+        fetcher,
+        restore_source,
     };
     // Only root, the server's user (`owner`) and the agent's own user may connect.
     let allowed_uids = [0, owner.0, nix::unistd::Uid::effective().as_raw()];
@@ -68,10 +58,9 @@ pub(crate) async fn serve(
                     );
                     continue;
                 }
-                let (pusher, fetcher) = (Arc::clone(&pusher), Arc::clone(&fetcher));
-                let restore_source = Arc::clone(&restore_source);
+                let handler = handler.clone();
                 tokio::spawn(async move {
-                    let handling = handle_connection(stream, &pusher, &fetcher, &restore_source);
+                    let handling = handler.handle_connection(stream);
                     let result = tokio::time::timeout(REPLY_TIMEOUT, handling).await;
                     if let Ok(Err(error)) = result {
                         tracing::debug!(%error, "lost connection to pgctl-wal");
@@ -86,6 +75,24 @@ pub(crate) async fn serve(
     }
 }
 
+async fn listen_with_retries(path: &Path, owner: (u32, u32)) -> UnixListener {
+    let mut warned = false;
+    let started = tokio::time::Instant::now();
+    loop {
+        let error = match listen(path, owner) {
+            Ok(listener) => return listener,
+            Err(error) => error,
+        };
+        let directory_may_still_appear =
+            error.kind() == std::io::ErrorKind::NotFound && started.elapsed() < DIRECTORY_GRACE;
+        if !warned && !directory_may_still_appear {
+            warned = true;
+            tracing::warn!(socket = %path.display(), %error, "could not listen on the WAL archiving socket; retrying");
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
 fn listen(path: &Path, owner: (u32, u32)) -> std::io::Result<UnixListener> {
     // Remove the socket of a previous agent. If that agent were still running, this one could not have bound its ports.
     match os_account::managed::remove_file(path) {
@@ -97,72 +104,113 @@ fn listen(path: &Path, owner: (u32, u32)) -> std::io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn handle_connection(
-    stream: UnixStream,
-    pusher: &Arc<Pusher>,
-    fetcher: &Arc<Fetcher>,
-    restore_source: &RecoveryWalSource,
-) -> std::io::Result<()> {
-    let (reader, mut writer) = stream.into_split();
-    let mut line = String::new();
-    let mut limited = BufReader::new(reader.take(MAX_REQUEST_BYTES));
-    let read = tokio::time::timeout(REQUEST_TIMEOUT, limited.read_line(&mut line)).await;
-    read.map_err(|_| std::io::Error::other("timed out waiting for a request"))??;
-    let request = line.trim_end_matches('\n');
-    let reply = match request.split_once(' ') {
-        Some(("push", _)) if restore_source.is_active() => {
-            "WAL archiving is suspended until the in-place restore on this node is committed".to_owned()
+#[derive(Clone)]
+struct Handler {
+    pusher: Arc<Pusher>,
+    fetcher: Arc<Fetcher>,
+    restore_source: Arc<RecoveryWalSource>,
+}
+
+#[derive(Clone, Copy)]
+enum FetchFor {
+    Rewind,
+    Standby,
+}
+
+impl Handler {
+    async fn handle_connection(&self, stream: UnixStream) -> std::io::Result<()> {
+        let (reader, mut writer) = stream.into_split();
+        let mut line = String::new();
+        let mut limited = BufReader::new(reader.take(MAX_REQUEST_BYTES));
+        let read = tokio::time::timeout(REQUEST_TIMEOUT, limited.read_line(&mut line)).await;
+        read.map_err(|_| std::io::Error::other("timed out waiting for a request"))??;
+        let into = link_destination(limited.buffer());
+        let reply = match line.trim_end_matches('\n').split_once(' ') {
+            Some(("get", name)) => return self.send_file(&mut writer, name, FetchFor::Rewind, into).await,
+            Some(("follow", name)) => {
+                return self.send_file(&mut writer, name, FetchFor::Standby, into).await;
+            }
+            Some(("push", path)) => self.push(path).await,
+            Some(("wrote", name)) => self.wrote(name).await?.to_owned(),
+            Some(("sent", name)) => self.record_sent(name).await?,
+            Some(("command-result", result)) => {
+                let error = (result != "ok").then(|| redact::text(result));
+                self.pusher.record_command_result(error);
+                "ok".to_owned()
+            }
+            _ => "unrecognized request: pgctl-wal and pgctl-agent have different versions".to_owned(),
+        };
+        send_line(&mut writer, &reply).await
+    }
+
+    async fn push(&self, path: &str) -> String {
+        if self.restore_source.is_active() {
+            return "WAL archiving is suspended until the in-place restore on this node is committed"
+                .to_owned();
         }
-        Some(("push", path)) => match pusher.push(path).await {
+        match self.pusher.push(path).await {
             Ok(()) => "ok".to_owned(),
             Err(error) => error.to_string(),
-        },
-        Some(("wrote", name)) => {
-            let name = WalName::parse(name).filter(|_| !restore_source.is_active());
-            let pusher = Arc::clone(pusher);
-            let is_own = tokio::task::spawn_blocking(move || pusher.is_own_file(name?)).await?;
-            is_own
-                .map_or("unknown", |is_own| if is_own { "yes" } else { "no" })
-                .to_owned()
         }
-        Some(("sent", name)) => {
-            let (name, pusher) = (WalName::parse(name), Arc::clone(pusher));
-            let record = move || name.map_or(Ok(()), |name| pusher.record_sent(name));
-            let recorded = tokio::task::spawn_blocking(record).await?;
-            recorded.map_or_else(|error| error.to_string(), |()| "ok".to_owned())
-        }
-        Some(("command-result", result)) => {
-            pusher.record_command_result((result != "ok").then(|| redact::text(result)));
-            "ok".to_owned()
-        }
-        Some((verb @ ("get" | "follow"), name)) => {
-            let Some(name) = WalName::parse(name) else {
-                return send_line(&mut writer, "absent").await;
+    }
+
+    async fn wrote(&self, name: &str) -> std::io::Result<&'static str> {
+        let name = WalName::parse(name).filter(|_| !self.restore_source.is_active());
+        let pusher = Arc::clone(&self.pusher);
+        let is_own = tokio::task::spawn_blocking(move || pusher.is_own_file(name?)).await?;
+        Ok(match is_own {
+            Some(true) => "yes",
+            Some(false) => "no",
+            None => "unknown",
+        })
+    }
+
+    async fn record_sent(&self, name: &str) -> std::io::Result<String> {
+        let (name, pusher) = (WalName::parse(name), Arc::clone(&self.pusher));
+        let record = move || name.map_or(Ok(()), |name| pusher.record_sent(name));
+        Ok(match tokio::task::spawn_blocking(record).await? {
+            Ok(()) => "ok".to_owned(),
+            Err(error) => error.to_string(),
+        })
+    }
+
+    async fn send_file(
+        &self,
+        writer: &mut OwnedWriteHalf,
+        name: &str,
+        purpose: FetchFor,
+        into: Option<&Path>,
+    ) -> std::io::Result<()> {
+        let Some(name) = WalName::parse(name) else {
+            return send_line(writer, "absent").await;
+        };
+        // During an in-place restore, the recovery plan answers every fetch.
+        if let Some(planned) = self.restore_source.fetch(name).await {
+            return match planned {
+                Ok(Some(file)) => match into.and_then(|path| file.link(path)) {
+                    Some(size) => send_line(writer, &format!("linked {size}")).await,
+                    None => send_content(writer, &file.read()?).await,
+                },
+                Ok(None) => send_line(writer, "absent").await,
+                Err(error) => send_line(writer, &error.to_string()).await,
             };
-            let second_line = std::str::from_utf8(limited.buffer()).ok();
-            let into = second_line.and_then(|line| line.strip_prefix("into ")?.strip_suffix('\n'));
-            // During an in-place restore, the recovery plan answers every fetch.
-            let outcome = match restore_source.fetch(name).await {
-                Some(Ok(Some(file))) => {
-                    return match into.and_then(|path| file.link(Path::new(path))) {
-                        Some(size) => send_line(&mut writer, &format!("linked {size}")).await,
-                        None => send_content(&mut writer, &file.read()?).await,
-                    };
-                }
-                Some(Ok(None)) => Ok(None),
-                Some(Err(error)) => return send_line(&mut writer, &error.to_string()).await,
-                None if verb == "get" => fetcher.fetch_for_rewind(name).await,
-                None => fetcher.fetch_for_standby(name).await,
-            };
-            match outcome {
-                Ok(None) => "absent".to_owned(),
-                Err(error) => error.to_string(),
-                Ok(Some(content)) => return send_content(&mut writer, &content).await,
-            }
         }
-        _ => "unrecognized request: pgctl-wal and pgctl-agent have different versions".to_owned(),
-    };
-    send_line(&mut writer, &reply).await
+        let fetched = match purpose {
+            FetchFor::Rewind => self.fetcher.fetch_for_rewind(name).await,
+            FetchFor::Standby => self.fetcher.fetch_for_standby(name).await,
+        };
+        match fetched {
+            Ok(Some(content)) => send_content(writer, &content).await,
+            Ok(None) => send_line(writer, "absent").await,
+            Err(error) => send_line(writer, &error.to_string()).await,
+        }
+    }
+}
+
+/// Parses `into PATH`.
+fn link_destination(second_line: &[u8]) -> Option<&Path> {
+    let line = std::str::from_utf8(second_line).ok()?;
+    Some(Path::new(line.strip_prefix("into ")?.strip_suffix('\n')?))
 }
 
 async fn send_content(writer: &mut OwnedWriteHalf, content: &[u8]) -> std::io::Result<()> {
