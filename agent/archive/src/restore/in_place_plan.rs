@@ -41,13 +41,12 @@ impl Archive {
         let wal_dir = aside_wal.filter(|dir| dir.exists());
         let wal_dir = wal_dir.unwrap_or_else(|| self.config.data_dir.join("pg_wal"));
         let (usable, last_error) = self.repository_set.usable_for_job(&incarnation).await;
-        let (mut plans, mut errors) = (
-            Vec::new(),
-            Vec::from_iter(last_error.map(RestoreError::Repository)),
-        );
+        let mut errors = Vec::from_iter(last_error.map(RestoreError::Repository));
+        let mut plans = Vec::new();
         for opened in usable {
+            let repository = &opened.plain;
             match Box::pin(plan_from_repository(
-                &opened.plain,
+                repository,
                 &incarnation,
                 major,
                 target,
@@ -56,43 +55,21 @@ impl Archive {
             .await
             {
                 Ok(found) => plans.push(found),
-                Err(error) => {
-                    // A repository that is behind may not know that the target has two meanings.
-                    let is_ambiguous = matches!(&error, RestoreError::Plan(it) if it.is_ambiguous());
-                    let error = RestoreError::InRepository {
-                        repository: opened.plain.name().to_owned(),
-                        source: Box::new(error),
-                    };
-                    if is_ambiguous {
-                        return Err(error);
-                    }
-                    errors.push(error);
-                }
+                // A repository that is behind may not know that the target has two meanings.
+                Err(error) if is_ambiguous(&error) => return Err(in_repository(repository, error)),
+                Err(error) => errors.push(in_repository(repository, error)),
             }
         }
-        plans.sort_by_key(|it| std::cmp::Reverse(it.recency));
-        // A repository that is behind can replace one with damaged WAL only if it stops at the same record.
-        let stop_of = |plan: &RepositoryPlan| (plan.replay.plan.timeline, plan.replay.plan.stop);
-        let best = plans.first().map(stop_of);
-        plans.retain(|plan| Some(stop_of(plan)) == best);
-        if stage == Stage::Stopped {
-            plans.sort_by_key(|plan| self.replay_check.has_failed(&plan.replay));
-        }
-        let mut plans = plans.into_iter();
-        let mut found = loop {
-            let Some(found) = plans.next() else {
-                return Err(errors.pop().unwrap_or(RestoreError::NoRepository));
-            };
-            if stage == Stage::Stopped {
-                break found;
+        keep_latest_history(&mut plans);
+        let chosen = match stage {
+            Stage::Serving => self.first_replayable(plans, &mut errors).await,
+            Stage::Stopped => {
+                plans.sort_by_key(|plan| self.replay_check.has_failed(&plan.replay));
+                plans.into_iter().next()
             }
-            match Box::pin(self.replay_check.run(&found.replay)).await {
-                Ok(()) => break found,
-                Err(error) => errors.push(RestoreError::InRepository {
-                    repository: found.replay.repository.name().to_owned(),
-                    source: Box::new(error.into()),
-                }),
-            }
+        };
+        let Some(mut found) = chosen else {
+            return Err(errors.pop().unwrap_or(RestoreError::NoRepository));
         };
         let unused = errors
             .iter()
@@ -107,6 +84,21 @@ impl Archive {
             planned: found.planned,
             target: found.target,
         })
+    }
+
+    /// Returns the first plan whose WAL is intact, and adds the errors of those before it to `errors`.
+    async fn first_replayable(
+        &self,
+        plans: Vec<RepositoryPlan>,
+        errors: &mut Vec<RestoreError>,
+    ) -> Option<RepositoryPlan> {
+        for plan in plans {
+            match Box::pin(self.replay_check.run(&plan.replay)).await {
+                Ok(()) => return Some(plan),
+                Err(error) => errors.push(in_repository(&plan.replay.repository, error.into())),
+            }
+        }
+        None
     }
 
     /// Maps a tablespace to its location on this node.
@@ -149,6 +141,26 @@ impl Archive {
         }
         Ok(())
     }
+}
+
+fn is_ambiguous(error: &RestoreError) -> bool {
+    matches!(error, RestoreError::Plan(it) if it.is_ambiguous())
+}
+
+fn in_repository(repository: &Repository, error: RestoreError) -> RestoreError {
+    RestoreError::InRepository {
+        repository: repository.name().to_owned(),
+        source: Box::new(error),
+    }
+}
+
+/// Sorts the plans, latest history first. A repository that is behind can replace one with damaged WAL only if it stops
+/// at the same record, so the other plans are removed.
+fn keep_latest_history(plans: &mut Vec<RepositoryPlan>) {
+    plans.sort_by_key(|it| std::cmp::Reverse(it.recency));
+    let stop_of = |plan: &RepositoryPlan| (plan.replay.plan.timeline, plan.replay.plan.stop);
+    let best = plans.first().map(stop_of);
+    plans.retain(|plan| Some(stop_of(plan)) == best);
 }
 
 /// Whether a restore has stopped the cluster yet. Before that, it also checks its WAL and the free space.
@@ -251,23 +263,69 @@ impl Candidates<'_> {
         };
         let from_archive = plan_restore(repository, incarnation, backups, archived, &request, |_| ()).await;
         // The node's WAL can have the target, or a later restore point of the same name.
-        let is_name = matches!(point, RecoveryTarget::Name(_));
-        let from_node = match from_archive
-            .as_ref()
-            .map_or_else(PlanError::may_be_recent, |_| is_name)
-        {
-            true => {
-                plan_with_unarchived_wal(repository, incarnation, backups, archived, &request, wal_dir).await
-            }
-            false => None,
+        let searches_node = match &from_archive {
+            Ok(_) => matches!(point, RecoveryTarget::Name(_)),
+            Err(error) => error.may_be_recent(),
         };
+        if !searches_node {
+            return from_archive;
+        }
+        let from_node =
+            plan_with_unarchived_wal(repository, incarnation, backups, archived, &request, wal_dir).await;
         match (from_archive, from_node) {
             (Ok(archived), Some(recent)) if archived.stop == recent.stop => Ok(RestorePlan {
                 later_use: recent.later_use,
                 ..archived
             }),
-            (from_archive, from_node) => from_node.map_or(from_archive, Ok),
+            (_, Some(recent)) => Ok(recent),
+            (from_archive, None) => from_archive,
         }
+    }
+
+    /// Stores the choices of `planned` in `target`, so that planning it again has the same result.
+    async fn pin_choices(
+        &self,
+        point: &RecoveryTarget,
+        target: &RestoreTarget,
+        planned: &RestorePlan,
+    ) -> RestoreTarget {
+        let mut pinned = target.clone();
+        if matches!(point, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) {
+            pinned.backup = Some(planned.backup.clone());
+            let has_other_timeline = self.archived.newest_timeline() != Some(planned.timeline)
+                || self.archived.has_wal_outside(planned.timeline);
+            if has_other_timeline {
+                pinned.timeline = Some(planned.timeline);
+            }
+        }
+        // The target may be on a timeline that the cluster has since abandoned. Record that timeline, because a step to
+        // or from another timeline history must restore the backup again.
+        if let Some(TimelineNote::Abandoned { timeline }) = planned.timeline_note {
+            pinned.timeline = Some(timeline);
+        }
+        // With its backup named, a restore point that was used twice can mean the other use.
+        if let Some(stop) = planned.stop
+            && pinned.backup != target.backup
+        {
+            let again = Box::pin(self.choose(point, &pinned)).await;
+            let stop_again = again.ok().and_then(|it| it.stop);
+            if stop_again.is_none_or(|it| it.last_record != stop.last_record) {
+                return position_of(planned, stop);
+            }
+        }
+        pinned
+    }
+}
+
+fn check_version(backup: &BackupMetadata, expected: Option<u32>) -> Result<(), RestoreError> {
+    let found = backup.server_version / 10_000;
+    match expected {
+        Some(expected) if expected != found => Err(RestoreError::WrongVersion {
+            backup: backup.id.clone(),
+            found,
+            expected,
+        }),
+        _ => Ok(()),
     }
 }
 
@@ -301,20 +359,13 @@ async fn plan_from_repository(
         wal_dir,
     };
     let planned = Box::pin(candidates.choose(&recovery_target, target)).await?;
-    // Find the backup with its ancestors, and check its version (`server_version` is 180001 for 18.1).
     let chain = chain(&all_backups, &planned.backup);
     let chain = chain.ok_or_else(|| RestoreError::BackupDeleted {
         backup: planned.backup.clone(),
     })?;
     let (bytes, tablespaces) = restored_sizes(&chain);
     let backup_metadata = chain.last().ok_or(RestoreError::EmptyPlan)?;
-    if let Some(major) = major.filter(|major| *major != backup_metadata.server_version / 10_000) {
-        return Err(RestoreError::WrongVersion {
-            backup: backup_metadata.id.clone(),
-            found: backup_metadata.server_version / 10_000,
-            expected: major,
-        });
-    }
+    check_version(backup_metadata, major)?;
     check_pause(repository, incarnation, &archived, (&planned, backup_metadata)).await?;
     let recovery_plan = RecoveryPlan::from_plan(&planned, repository, incarnation, &archived);
     // Describe the plan, with a duration that is estimated from the last drill (a test restore). An unreadable drill
@@ -328,31 +379,11 @@ async fn plan_from_repository(
     lines.extend(
         repository::unreliable(&all_backups, &backup_metadata.id).map(|found| format!("WARNING   {found}")),
     );
-    // Store the choices of this plan in the target, so that planning it again has the same result.
-    let mut resolved_target = target.clone();
-    if matches!(recovery_target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) {
-        resolved_target.backup = Some(planned.backup.clone());
-        // Pin the timeline only if the archive offers a choice.
-        if archived.newest_timeline() != Some(planned.timeline) || archived.has_wal_outside(planned.timeline)
-        {
-            resolved_target.timeline = Some(planned.timeline);
-        }
-    }
-    // The target may be on a timeline that the cluster has since abandoned. Record that timeline, because a step to or
-    // from another timeline history must restore the backup again.
-    if let Some(TimelineNote::Abandoned { timeline }) = planned.timeline_note {
-        resolved_target.timeline = Some(timeline);
-    }
-    // With its backup named, a restore point that was used twice can mean the other use.
-    if let Some(stop) = planned.stop.filter(|_| resolved_target.backup != target.backup) {
-        let again = Box::pin(candidates.choose(&recovery_target, &resolved_target)).await;
-        if again.ok().and_then(|it| it.stop).map(|it| it.last_record) != Some(stop.last_record) {
-            resolved_target = position_of(&planned, stop);
-        }
-    }
+    let mut resolved_target = candidates.pin_choices(&recovery_target, target, &planned).await;
     // The replicated state cannot hold microseconds, so convert such a target time to an LSN.
-    if let (RecoveryTarget::Time(us), 1.., Some(stop)) =
-        (&recovery_target, requested.microseconds, planned.stop)
+    if let RecoveryTarget::Time(us) = &recovery_target
+        && requested.microseconds > 0
+        && let Some(stop) = planned.stop
     {
         // An exclusive target omits a commit at exactly that time, so it is one microsecond earlier.
         let last_included_us = us - i64::from(target.exclusive);

@@ -26,6 +26,12 @@ use tonic::{Code, Status};
 /// How long to wait for a restore command to be committed.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
+const INSPECT_HINT: &str = "Inspect the restored data on that node. Then run \"pgctl restore --commit\", \
+                            \"pgctl restore --step\" with another target, or \"pgctl restore --abort\".";
+const RETRY_HINT: &str = "The step is retried automatically. Fix the reported error, or run \
+                          \"pgctl restore --step\" with another target, or \"pgctl restore --abort\".";
+const WAIT_HINT: &str = "Wait for the restore, or run \"pgctl restore --abort\" to revert it.";
+
 /// Parses the target of a request. An empty `backup` and a `timeline` of zero leave that choice to the planner.
 fn parse_target(wire: Option<RestoreClusterTarget>) -> Result<Requested, Status> {
     let wire = wire.ok_or_else(|| Status::invalid_argument("no recovery target specified"))?;
@@ -112,17 +118,10 @@ fn status(consensus: &dyn Consensus) -> RestoreClusterReply {
         reply.backup.clone_from(&reached.backup);
         reply.last_commit_unix_ms = reached.last_commit().map(|at| at.0);
     }
-    // Choose the hint for the operator from the phase, and from whether the last error (`trouble`) is empty.
-    reply.next = match (running.phase, reply.trouble.is_empty()) {
-        (RestorePhase::Inspecting, _) => {
-            "Inspect the restored data on that node. Then run \"pgctl restore --commit\", \"pgctl restore \
-             --step\" with another target, or \"pgctl restore --abort\"."
-        }
-        (_, false) => {
-            "The step is retried automatically. Fix the reported error, or run \"pgctl restore --step\" \
-             with another target, or \"pgctl restore --abort\"."
-        }
-        _ => "Wait for the restore, or run \"pgctl restore --abort\" to revert it.",
+    reply.next = match running.phase {
+        RestorePhase::Inspecting => INSPECT_HINT,
+        _ if reply.trouble.is_empty() => WAIT_HINT,
+        _ => RETRY_HINT,
     }
     .to_owned();
     reply
@@ -185,30 +184,34 @@ pub(crate) async fn handle_request(
     consensus
         .propose(command, PROPOSAL_TIMEOUT)
         .await
-        .map_err(|error| match error {
-            ProposeError::Rejected(rejected) => refuse(
-                Code::FailedPrecondition,
-                "restore-refused",
-                rejected.to_string(),
-                "Check \"pgctl restore --status\".",
-            ),
-            ProposeError::Unknown { .. } => refuse(
-                Code::Unknown,
-                "outcome-unknown",
-                error.to_string(),
-                "Check \"pgctl restore --status\".",
-            ),
-            error => refuse(
-                Code::Unavailable,
-                "no-raft-leader",
-                error.to_string(),
-                "Check \"pgctl status\".",
-            ),
-        })?;
+        .map_err(proposal_error)?;
     Ok(RestoreClusterReply {
         lines,
         ..status(consensus.as_ref())
     })
+}
+
+fn proposal_error(error: ProposeError) -> Status {
+    match error {
+        ProposeError::Rejected(rejected) => refuse(
+            Code::FailedPrecondition,
+            "restore-refused",
+            rejected.to_string(),
+            "Check \"pgctl restore --status\".",
+        ),
+        ProposeError::Unknown { .. } => refuse(
+            Code::Unknown,
+            "outcome-unknown",
+            error.to_string(),
+            "Check \"pgctl restore --status\".",
+        ),
+        error => refuse(
+            Code::Unavailable,
+            "no-raft-leader",
+            error.to_string(),
+            "Check \"pgctl status\".",
+        ),
+    }
 }
 
 /// Checks that the restore is possible before anything is stopped, and returns its plan.
