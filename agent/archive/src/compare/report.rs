@@ -59,6 +59,15 @@ impl Subject {
         }
     }
 
+    fn as_difference(&self) -> Differences {
+        let mut differences = Differences::default();
+        match self {
+            Subject::Backup { chain, .. } => differences.chains.extend([chain.clone()]),
+            Subject::Standby { name, .. } => differences.nodes.extend([name.clone()]),
+        }
+        differences
+    }
+
     fn record<'a>(&self, state: &'a ClusterState) -> Option<&'a ComparisonRecord> {
         state
             .jobs
@@ -147,8 +156,6 @@ impl Findings {
         if differences.is_empty() && !open.is_empty() {
             summary.push_str("; the tables in which an earlier backup differed are still to be compared");
         }
-        // The rotation stays where a difference was found, so that the next comparison checks the repair.
-        let advances = self.differences.is_empty() && self.next != Some(self.from);
         let mut record = ComparisonRecord {
             standby: subject.standby(),
             ended: self.began,
@@ -158,20 +165,9 @@ impl Findings {
             completed: previous.and_then(|it| it.completed).filter(|_| open.is_empty()),
             differences: open,
         };
-        if advances {
-            if self.from == TablePosition::default() {
-                record.rotation = Some(Rotation {
-                    began: self.began,
-                    not_compared: 0,
-                });
-            }
-            if let Some(rotation) = &mut record.rotation {
-                rotation.not_compared += self.not_compared.len() as u64;
-            }
-            record.next = self.next.unwrap_or_default();
-            if self.next.is_none() {
-                record.completed = record.rotation.take().filter(|_| record.differences.is_empty());
-            }
+        // The rotation stays where a difference was found, so that the next comparison checks the repair.
+        if self.differences.is_empty() && self.next != Some(self.from) {
+            self.advance_rotation(&mut record);
         }
         let not_compared = self.not_compared.iter().take(MAX_NOT_COMPARED);
         let comparison = Comparison {
@@ -188,6 +184,22 @@ impl Findings {
             ends_rotation: self.next.is_none(),
         };
         (comparison, record)
+    }
+
+    fn advance_rotation(&self, record: &mut ComparisonRecord) {
+        if self.from == TablePosition::default() {
+            record.rotation = Some(Rotation {
+                began: self.began,
+                not_compared: 0,
+            });
+        }
+        if let Some(rotation) = &mut record.rotation {
+            rotation.not_compared += self.not_compared.len() as u64;
+        }
+        record.next = self.next.unwrap_or_default();
+        if self.next.is_none() {
+            record.completed = record.rotation.take().filter(|_| record.differences.is_empty());
+        }
     }
 
     /// Returns the outcome and the summary.
@@ -245,27 +257,26 @@ impl Findings {
         let (comparison, mut record) = self.conclude(subject, subject.record(&state));
         record.ended = stamp();
         // The verdicts change first, so that no node is built from these backups in between.
-        let mut differences = Differences::default();
-        match subject {
-            _ if comparison.outcome != DIFFERENT => {}
-            Subject::Backup { chain, .. } => differences.chains.extend([chain.clone()]),
-            Subject::Standby { name, .. } => differences.nodes.extend([name.clone()]),
-        }
+        let differences = match comparison.outcome == DIFFERENT {
+            true => subject.as_difference(),
+            false => Differences::default(),
+        };
         differences.mark_backups(archive).await;
-        if state.level < COMPARISON_LEVEL {
-            return comparison;
-        }
-        let command = Command::Job(Box::new(JobCommand::Compared { record }));
-        for _ in 0..PROPOSAL_ATTEMPTS {
-            match consensus.propose(command.clone(), PROPOSAL_TIMEOUT).await {
-                Ok(_) => break,
-                Err(error) => {
-                    tracing::warn!(%error, "could not report the comparison's result to the cluster")
-                }
-            }
-            tokio::time::sleep(PROPOSAL_TIMEOUT / 5).await;
+        if state.level >= COMPARISON_LEVEL {
+            propose_record(consensus, record).await;
         }
         comparison
+    }
+}
+
+async fn propose_record(consensus: &dyn Consensus, record: ComparisonRecord) {
+    let command = Command::Job(Box::new(JobCommand::Compared { record }));
+    for _ in 0..PROPOSAL_ATTEMPTS {
+        match consensus.propose(command.clone(), PROPOSAL_TIMEOUT).await {
+            Ok(_) => break,
+            Err(error) => tracing::warn!(%error, "could not report the comparison's result to the cluster"),
+        }
+        tokio::time::sleep(PROPOSAL_TIMEOUT / 5).await;
     }
 }
 

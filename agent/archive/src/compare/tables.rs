@@ -151,6 +151,30 @@ pub(crate) struct Blocks {
     pub end: Option<u32>,
 }
 
+impl Blocks {
+    fn tid_range_condition(self) -> String {
+        let start = self.first;
+        match self.end {
+            Some(end) => format!("ctid >= '({start},0)' AND ctid < '({end},0)'"),
+            None => format!("ctid >= '({start},0)'"),
+        }
+    }
+
+    /// Lists every possible position in these blocks of table `oid`. A row takes at least 28 bytes.
+    fn tid_list_condition(self, oid: u32) -> String {
+        let start = self.first;
+        let block_size = "current_setting('block_size')::int";
+        let end = match self.end {
+            Some(end) => end.to_string(),
+            None => format!("pg_relation_size({oid}) / {block_size}"),
+        };
+        format!(
+            "ctid = ANY (ARRAY(SELECT format('(%s,%s)', b, i)::tid \
+             FROM generate_series({start}, {end} - 1) AS b, generate_series(1, {block_size} / 28) AS i))"
+        )
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Digest {
     /// Identifies the file that was read.
@@ -173,36 +197,14 @@ impl Table {
     /// Returns the table's definition in the reader's snapshot, and its current number of blocks.
     pub(super) async fn load(reader: &Reader, relation: Relation) -> Result<(Table, u32), CompareError> {
         let oid = relation.oid;
-        // The planner evaluates the constant parts of a table's index and statistics expressions, as the reading role.
-        let facts = format!(
-            "SELECT relam = (SELECT oid FROM pg_am WHERE amname = 'heap') AS is_heap, \
-             EXISTS (SELECT FROM (SELECT 'pg_class'::regclass::oid, indexrelid FROM pg_index WHERE indrelid = {oid} \
-               UNION ALL SELECT 'pg_statistic_ext'::regclass::oid, oid FROM pg_statistic_ext WHERE stxrelid = {oid}) \
-               AS dependents (classid, objid) JOIN pg_depend USING (classid, objid) \
-              LEFT JOIN pg_operator o ON refclassid = 'pg_operator'::regclass AND o.oid = refobjid \
-              JOIN pg_proc p ON p.oid = CASE WHEN refclassid = 'pg_proc'::regclass THEN refobjid ELSE oprcode::oid END \
-              JOIN pg_authid a ON a.oid = proowner WHERE NOT rolsuper) AS has_untrusted_expression, \
-             coalesce(pg_relation_size(oid), 0) / current_setting('block_size')::int AS blocks \
-             FROM pg_class WHERE oid = {oid}"
-        );
-        let facts = reader.query(&facts).await?.one()?;
+        let facts = reader.query(&table_facts_query(oid)).await?.one()?;
         if !facts.get::<bool>("is_heap")? {
             return Err(CompareError::NotHeap);
         }
         if facts.get::<bool>("has_untrusted_expression")? {
             return Err(CompareError::UntrustedExpression);
         }
-        // `e` is the base type of a domain, the element type of an array, or else the column's own type `t`.
-        let columns = format!(
-            "SELECT attname, is_alias, (is_alias OR CASE WHEN e.typnamespace = 'pg_catalog'::regnamespace \
-               THEN e.typtype IN ('b', 'r', 'm') AND e.typname !~ '^(reg|aclitem)' ELSE e.typtype IN ('b', 'e') END \
-              AND e.typcategory <> 'A') AS prints_no_names \
-             FROM pg_attribute JOIN pg_type t ON t.oid = atttypid \
-             JOIN pg_type e ON e.oid = coalesce(nullif(t.typbasetype, 0), nullif(t.typelem, 0), t.oid), \
-             LATERAL (SELECT t.typnamespace = 'pg_catalog'::regnamespace AND t.typname ~ '^reg') AS a (is_alias) \
-             WHERE attrelid = {oid} AND attnum > 0 AND NOT attisdropped AND attgenerated <> 'v' ORDER BY attnum"
-        );
-        let only = UPDATED_IN_PLACE
+        let compared_columns = UPDATED_IN_PLACE
             .iter()
             .find(|(name, _)| relation.schema == "pg_catalog" && relation.name == *name);
         let mut table = Table {
@@ -210,9 +212,9 @@ impl Table {
             columns: Vec::new(),
             prints_names: false,
         };
-        for row in reader.query(&columns).await? {
+        for row in reader.query(&columns_query(oid)).await? {
             let name: String = row.get("attname")?;
-            if only.is_none_or(|(_, names)| names.contains(&name.as_str())) {
+            if compared_columns.is_none_or(|(_, names)| names.contains(&name.as_str())) {
                 table.columns.push((name, row.get("is_alias")?));
                 table.prints_names |= !row.get::<bool>("prints_no_names")?;
             }
@@ -221,22 +223,10 @@ impl Table {
     }
 
     pub(super) async fn digest(&self, reader: &Reader, blocks: Blocks) -> Result<Digest, CompareError> {
-        let (oid, start) = (self.relation.oid, blocks.first);
-        let condition = match (reader.version() >= TID_RANGE_VERSION, blocks.end) {
-            (true, Some(end)) => format!("ctid >= '({start},0)' AND ctid < '({end},0)'"),
-            (true, None) => format!("ctid >= '({start},0)'"),
-            // List every possible position. A row takes at least 28 bytes.
-            (false, end) => {
-                let block_size = "current_setting('block_size')::int";
-                let end = end.map_or_else(
-                    || format!("pg_relation_size({oid}) / {block_size}"),
-                    |it| it.to_string(),
-                );
-                format!(
-                    "ctid = ANY (ARRAY(SELECT format('(%s,%s)', b, i)::tid \
-                     FROM generate_series({start}, {end} - 1) AS b, generate_series(1, {block_size} / 28) AS i))"
-                )
-            }
+        let oid = self.relation.oid;
+        let condition = match reader.version() >= TID_RANGE_VERSION {
+            true => blocks.tid_range_condition(),
+            false => blocks.tid_list_condition(oid),
         };
         let mut columns = vec!["ctid".to_owned()];
         for (name, is_alias) in &self.columns {
@@ -263,6 +253,38 @@ impl Table {
         let catalogs: Vec<String> = ["pg_enum"].into_iter().chain(others).map(str::to_owned).collect();
         any_changed(reader, &catalogs).await
     }
+}
+
+/// Selects whether the table is a heap, whether an index or statistics expression on it calls a function that a
+/// non-superuser owns, and its number of blocks.
+fn table_facts_query(oid: u32) -> String {
+    // The planner evaluates the constant parts of a table's index and statistics expressions, as the reading role.
+    format!(
+        "SELECT relam = (SELECT oid FROM pg_am WHERE amname = 'heap') AS is_heap, \
+         EXISTS (SELECT FROM (SELECT 'pg_class'::regclass::oid, indexrelid FROM pg_index WHERE indrelid = {oid} \
+           UNION ALL SELECT 'pg_statistic_ext'::regclass::oid, oid FROM pg_statistic_ext WHERE stxrelid = {oid}) \
+           AS dependents (classid, objid) JOIN pg_depend USING (classid, objid) \
+          LEFT JOIN pg_operator o ON refclassid = 'pg_operator'::regclass AND o.oid = refobjid \
+          JOIN pg_proc p ON p.oid = CASE WHEN refclassid = 'pg_proc'::regclass THEN refobjid ELSE oprcode::oid END \
+          JOIN pg_authid a ON a.oid = proowner WHERE NOT rolsuper) AS has_untrusted_expression, \
+         coalesce(pg_relation_size(oid), 0) / current_setting('block_size')::int AS blocks \
+         FROM pg_class WHERE oid = {oid}"
+    )
+}
+
+/// Selects each column's name, whether its type is an OID alias, and whether its output is independent of
+/// [`NAME_CATALOGS`].
+fn columns_query(oid: u32) -> String {
+    // `e` is the base type of a domain, the element type of an array, or else the column's own type `t`.
+    format!(
+        "SELECT attname, is_alias, (is_alias OR CASE WHEN e.typnamespace = 'pg_catalog'::regnamespace \
+           THEN e.typtype IN ('b', 'r', 'm') AND e.typname !~ '^(reg|aclitem)' ELSE e.typtype IN ('b', 'e') END \
+          AND e.typcategory <> 'A') AS prints_no_names \
+         FROM pg_attribute JOIN pg_type t ON t.oid = atttypid \
+         JOIN pg_type e ON e.oid = coalesce(nullif(t.typbasetype, 0), nullif(t.typelem, 0), t.oid), \
+         LATERAL (SELECT t.typnamespace = 'pg_catalog'::regnamespace AND t.typname ~ '^reg') AS a (is_alias) \
+         WHERE attrelid = {oid} AND attnum > 0 AND NOT attisdropped AND attgenerated <> 'v' ORDER BY attnum"
+    )
 }
 
 #[cfg(test)]
