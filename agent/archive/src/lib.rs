@@ -177,28 +177,7 @@ impl Archive {
         );
         let view: Arc<dyn Fn() -> ArchiveView + Send + Sync> = Arc::new(view);
         let drill_lock = Arc::new(tokio::sync::Mutex::new(()));
-        let (drill_dir, startup_lock) = (
-            drill::temp_server::temp_dir_path(&config),
-            Arc::clone(&drill_lock),
-        );
-        // Remove the temporary files of an earlier run in the background.
-        let dump_dir = dump::directory_dump::temp_dir_path(&config);
-        runtime.spawn_blocking(move || match os_account::managed::remove_dir_all(&dump_dir) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!(%error, folder = %dump_dir.display(), "could not remove leftover temporary dump directory");
-            }
-            _ => {}
-        });
-        runtime.spawn_blocking(move || {
-            let _guard = startup_lock.blocking_lock();
-            // Clean up after an agent that was killed during a drill.
-            if let Err(error) = pg_temp_server::stop_and_remove(&drill_dir) {
-                tracing::warn!(
-                    %error,
-                    "could not remove the temporary directory of an earlier restore drill"
-                );
-            }
-        });
+        remove_leftovers(&runtime, &config, Arc::clone(&drill_lock));
         // Create the components that store and fetch WAL, and serve them on the socket for `pgctl-wal`.
         let repository_set = Arc::new(RepositorySet::new(&config, Arc::clone(&view)));
         let pusher = Arc::new(Pusher::new(
@@ -307,4 +286,25 @@ impl Archive {
         }
         self.reports.subscribe()
     }
+}
+
+/// Removes in the background what an agent that was killed during a dump or a drill has left behind.
+fn remove_leftovers(runtime: &Runtime, config: &ArchiveConfig, drill_lock: Arc<tokio::sync::Mutex<()>>) {
+    let dump_dir = dump::directory_dump::temp_dir_path(config);
+    runtime.spawn_blocking(move || match os_account::managed::remove_dir_all(&dump_dir) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            tracing::warn!(%error, folder = %dump_dir.display(), "could not remove leftover temporary dump directory");
+        }
+        _ => {}
+    });
+    let drill_dir = drill::temp_server::temp_dir_path(config);
+    runtime.spawn_blocking(move || {
+        let _guard = drill_lock.blocking_lock();
+        if let Err(error) = pg_temp_server::stop_and_remove(&drill_dir) {
+            tracing::warn!(
+                %error,
+                "could not remove the temporary directory of an earlier restore drill"
+            );
+        }
+    });
 }

@@ -9,8 +9,8 @@ use agent_ports::Consensus;
 use agent_ports::wall_time::now_ms;
 use proto::archive::RecordMaintenanceRequest;
 use repository::{
-    Error, ExpiryReport, IncarnationKey, Repository, Sample, VerifyReport, expire, predecessors, repair,
-    verify,
+    Error, ExpiryReport, IncarnationKey, Repository, RetentionPolicy, Sample, VerifyReport, expire,
+    predecessors, repair, verify,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,40 +73,43 @@ pub(super) async fn expire_all(archive: Arc<Archive>) -> Result<String, Maintena
             messages.push(format!("{}: no retention policy", repository.name()));
             continue;
         };
-        // The last argument is the preview flag, so `false` applies the policy.
-        let report = match expire(
-            repository,
-            &incarnation,
-            policy,
-            now_ms(),
-            &running_backups,
-            false,
-        )
-        .await
-        {
-            Ok(report) => report,
-            Err(error) => {
-                last_error = Some(error);
-                continue;
-            }
-        };
-        messages.push(format!("{}: {}", repository.name(), summarize(&report)));
-        // Apply the same policy to the incarnations that preceded this one.
-        let expire_predecessors = async {
-            for old in predecessors(repository, &incarnation).await? {
-                let report = expire(repository, &old, policy, now_ms(), &[], false).await?;
-                messages.push(format!(
-                    "{}, incarnation {}: {}",
-                    repository.name(),
-                    old.incarnation(),
-                    summarize(&report)
-                ));
-            }
-            Ok(())
-        };
-        last_error = expire_predecessors.await.err().or(last_error);
+        let expired =
+            expire_repository(repository, &incarnation, policy, &running_backups, &mut messages).await;
+        if let Err(error) = expired {
+            last_error = Some(error);
+        }
     }
     combine_messages(messages, last_error)
+}
+
+/// Applies `policy` to `incarnation` and to its predecessors, and adds a summary of each to `messages`.
+async fn expire_repository(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    policy: &RetentionPolicy,
+    running_backups: &[String],
+    messages: &mut Vec<String>,
+) -> Result<(), Error> {
+    let (name, dry_run) = (repository.name(), false);
+    let report = expire(
+        repository,
+        incarnation,
+        policy,
+        now_ms(),
+        running_backups,
+        dry_run,
+    )
+    .await?;
+    messages.push(format!("{name}: {}", summarize(&report)));
+    for old in predecessors(repository, incarnation).await? {
+        let report = expire(repository, &old, policy, now_ms(), &[], dry_run).await?;
+        messages.push(format!(
+            "{name}, incarnation {}: {}",
+            old.incarnation(),
+            summarize(&report)
+        ));
+    }
+    Ok(())
 }
 
 /// Summarizes an expiry run. The report keeps its released field names: `going` lists the expired backups (`marked_ms`
@@ -141,46 +144,17 @@ pub(super) async fn verify_sample(
     let (incarnation, repositories, mut last_error) = usable_repositories(&archive).await?;
     let (mut messages, mut has_damage) = (Vec::new(), false);
     for repository in &repositories {
-        let verified = match verify_and_repair(repository, &incarnation, &repositories, percent).await {
-            Ok(verified) => verified,
-            Err(error) => {
-                last_error = Some(error);
-                continue;
+        match verify_and_repair(repository, &incarnation, &repositories, percent).await {
+            Ok(verified) => {
+                has_damage |= !unrepaired_keys(&verified).is_empty();
+                messages.push(format!(
+                    "{}: {}",
+                    repository.name(),
+                    summarize_verification(&verified)
+                ));
             }
-        };
-        // `mended_from` names the repository from which an object was repaired.
-        let unrepaired: Vec<&str> = verified
-            .findings
-            .iter()
-            .filter(|finding| finding.mended_from.is_none() && !verified.awaited.contains(&finding.key))
-            .map(|finding| finding.key.as_str())
-            .collect();
-        let repaired = verified
-            .findings
-            .iter()
-            .filter(|it| it.mended_from.is_some())
-            .count();
-        let mut text = format!("{}: {} objects read", repository.name(), verified.objects);
-        if repaired > 0 {
-            text += &format!(", {repaired} repaired");
+            Err(error) => last_error = Some(error),
         }
-        if let Some(first) = unrepaired.first() {
-            has_damage = true;
-            text += &format!(
-                ", {} failed verification (first: {first}); see \"pgctl backup verify\"",
-                unrepaired.len()
-            );
-        }
-        if !verified.awaited.is_empty() {
-            text += &format!(
-                ", {} segments of a backup are not archived yet",
-                verified.awaited.len()
-            );
-        }
-        if let Some(newest) = verified.warnings.last() {
-            text += &format!(", warning: {newest}");
-        }
-        messages.push(text);
     }
     if has_damage {
         // An error from one repository must not hide damage in another.
@@ -188,6 +162,45 @@ pub(super) async fn verify_sample(
         return Ok(VerifyOutcome::Damaged(messages.join("; ")));
     }
     combine_messages(messages, last_error).map(VerifyOutcome::Intact)
+}
+
+/// Returns the defective objects that were not repaired, except WAL that is still to be archived.
+fn unrepaired_keys(verified: &VerifyReport) -> Vec<&str> {
+    verified
+        .findings
+        .iter()
+        .filter(|finding| finding.mended_from.is_none() && !verified.awaited.contains(&finding.key))
+        .map(|finding| finding.key.as_str())
+        .collect()
+}
+
+fn summarize_verification(verified: &VerifyReport) -> String {
+    let mut text = format!("{} objects read", verified.objects);
+    let repaired = verified
+        .findings
+        .iter()
+        .filter(|it| it.mended_from.is_some())
+        .count();
+    if repaired > 0 {
+        text += &format!(", {repaired} repaired");
+    }
+    let unrepaired = unrepaired_keys(verified);
+    if let Some(first) = unrepaired.first() {
+        text += &format!(
+            ", {} failed verification (first: {first}); see \"pgctl backup verify\"",
+            unrepaired.len()
+        );
+    }
+    if !verified.awaited.is_empty() {
+        text += &format!(
+            ", {} segments of a backup are not archived yet",
+            verified.awaited.len()
+        );
+    }
+    if let Some(newest) = verified.warnings.last() {
+        text += &format!(", warning: {newest}");
+    }
+    text
 }
 
 /// Joins the messages, or returns them with the error if there was one.

@@ -3,8 +3,10 @@
 //! Two loops run side by side: one counts the WAL files that wait to be archived, and one searches the archive for gaps.
 //! Each holds the `Archive` only while it works, and ends once the archive is dropped.
 
+use super::cluster_view::ArchiveView;
 use super::repository_health::{Caches, Health};
 use super::{Archive, wal::ready_queue};
+use agent_core::time::WallTime;
 use agent_core::view::ArchiveReport;
 use agent_ports::wall_time::now;
 use std::sync::Weak;
@@ -67,44 +69,74 @@ pub(super) async fn report_backlog(archive: Weak<Archive>) {
 
 /// Reports gaps in the WAL archive and the recoverable period. Only the primary's node searches for them.
 pub(super) async fn report_gaps(archive: Weak<Archive>) {
-    let mut next_search_at = None;
-    let mut caches = Caches::default();
-    let (mut seen_backup_event, mut seen_maintenance) = (0, (0, None));
+    let mut searcher = GapSearcher::default();
     while let Some(archive) = archive.upgrade() {
-        // Search again as soon as a backup has completed. The lease holder (`is_holder`) is the primary.
         let view = (archive.view)();
-        // Store the latest backup event, and test whether it differs from the previous one.
-        if std::mem::replace(&mut seen_backup_event, view.last_backup_event) != seen_backup_event {
-            next_search_at = None;
-        }
-        // Expiration and verification also change or find what the cache of complete directories would hide.
         let mut requests = archive.searches.requested.subscribe();
         let requested = *requests.borrow_and_update();
-        if std::mem::replace(&mut seen_maintenance, (requested, view.last_maintenance)) != seen_maintenance {
-            caches = Caches::default();
-            next_search_at = None;
-        }
+        searcher.note_changes(&view, requested);
         if !view.is_holder {
-            next_search_at = None;
-            archive.reports.send_if_modified(|report| {
-                report.missing_segments.take().is_some() | std::mem::take(&mut report.search_failed)
-            });
-        } else if next_search_at.is_none_or(|next_search_at| Instant::now() >= next_search_at) {
-            let begun = Instant::now();
-            view.differences.mark_backups(&archive).await;
-            let found = Health::search(&archive, &mut caches).await;
-            // Spend about 2% of the time on searches that succeed. The first one also fills the caches.
-            let interval = match found {
-                Some(_) => (50 * begun.elapsed()).clamp(GAP_SEARCH_INTERVAL, 10 * GAP_SEARCH_INTERVAL),
-                None => (10 * begun.elapsed()).clamp(3 * REPORT_INTERVAL, 20 * REPORT_INTERVAL),
-            };
-            next_search_at = Some(Instant::now() + interval);
-            archive.reports.send_modify(|report| report_health(report, found));
+            searcher.next_search_at = None;
+            archive.reports.send_if_modified(clear_search_result);
+        } else if searcher.is_due() {
+            searcher.search(&archive, &view).await;
         }
         archive.searches.done.send_replace(requested);
         drop(archive);
         let _ = tokio::time::timeout(REPORT_INTERVAL, requests.changed()).await;
     }
+}
+
+#[derive(Default)]
+struct GapSearcher {
+    /// `None` if a search is due immediately.
+    next_search_at: Option<Instant>,
+    caches: Caches,
+    seen_backup_event: u64,
+    seen_requests: u64,
+    seen_maintenance: Option<WallTime>,
+}
+
+impl GapSearcher {
+    /// Makes a search due after a backup, after repository maintenance, or on request.
+    fn note_changes(&mut self, view: &ArchiveView, requests: u64) {
+        if self.seen_backup_event != view.last_backup_event {
+            self.seen_backup_event = view.last_backup_event;
+            self.next_search_at = None;
+        }
+        // Expiration and verification also change or find what the cache of complete directories would hide.
+        if self.seen_requests != requests || self.seen_maintenance != view.last_maintenance {
+            self.seen_requests = requests;
+            self.seen_maintenance = view.last_maintenance;
+            self.caches = Caches::default();
+            self.next_search_at = None;
+        }
+    }
+
+    fn is_due(&self) -> bool {
+        self.next_search_at.is_none_or(|at| Instant::now() >= at)
+    }
+
+    async fn search(&mut self, archive: &Archive, view: &ArchiveView) {
+        let begun = Instant::now();
+        view.differences.mark_backups(archive).await;
+        let found = Health::search(archive, &mut self.caches).await;
+        // Spend about 2% of the time on searches that succeed. The first one also fills the caches.
+        let interval = match found {
+            Some(_) => (50 * begun.elapsed()).clamp(GAP_SEARCH_INTERVAL, 10 * GAP_SEARCH_INTERVAL),
+            None => (10 * begun.elapsed()).clamp(3 * REPORT_INTERVAL, 20 * REPORT_INTERVAL),
+        };
+        self.next_search_at = Some(Instant::now() + interval);
+        archive.reports.send_modify(|report| report_health(report, found));
+    }
+}
+
+/// Returns whether the report has changed.
+fn clear_search_result(report: &mut ArchiveReport) -> bool {
+    let had_result = report.missing_segments.is_some() || report.search_failed;
+    report.missing_segments = None;
+    report.search_failed = false;
+    had_result
 }
 
 /// `found` is `None` after a failed search, which keeps the earlier findings except the number of missing segments.

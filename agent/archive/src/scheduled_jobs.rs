@@ -28,6 +28,11 @@ use std::time::Duration;
 /// The timeout of one attempt to commit a command.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The feature level (the cluster's protocol version) from which agents understand `JobRecord::resumed`.
+const RESUMED_ID_LEVEL: u64 = 3;
+
+/// A job that runs when it is awaited.
+type JobFuture = BoxFuture<'static, Result<JobResult, JobError>>;
 
 /// The result of a job, or its error.
 type Outcome = Result<JobResult, Arc<JobError>>;
@@ -192,93 +197,93 @@ fn start_job(
     meters: &Meters,
     state: &ClusterState,
     job: JobRun,
-) -> BoxFuture<'static, Result<JobResult, JobError>> {
+) -> JobFuture {
     let archive = Arc::clone(archive);
     match job.kind {
-        JobKind::Backup => {
-            // The setting is in MB per second, and 0 means unlimited.
-            let max_rate_kb = (state.settings.backup_rate_mb > 0)
-                .then(|| state.settings.backup_rate_mb.saturating_mul(1024));
-            // The scope is full or incremental. A backup that was explicitly requested for this due time is full, as is
-            // one whose earlier attempt failed.
-            let attempts = || state.jobs.attempts_for(job.kind, job.due);
-            let request = state.jobs.requested.get(&job.kind);
-            let scope = incremental::scheduled_scope(
-                state.settings.backup_full_every,
-                request.is_some_and(|request| request.at == job.due),
-                attempts().any(|record| record.outcome == JobOutcome::Failed),
-            );
-            let earlier_attempt_ids = attempts().map(|record| record.id.clone()).collect();
-            let (claim_consensus, claimed_job) = (Arc::clone(consensus), job.clone());
-            let scheduled = ScheduledBackup {
-                earlier_attempts: earlier_attempt_ids,
-                extent: scope,
-                meters: meters.clone(),
-                check_claim: Box::new(move || {
-                    confirm_claim(Arc::clone(&claim_consensus), claimed_job.clone()).boxed()
-                }),
-            };
-            // Agents understand the `resumed` field only from feature level 3 (the cluster's protocol version).
-            let can_record_resumed_id = state.level >= 3;
-            async move {
-                let (id, text) =
-                    backups::run_scheduled(archive, job.id.clone(), max_rate_kb, scheduled).await?;
-                Ok(JobResult {
-                    text,
-                    resumed: Some(id).filter(|id| can_record_resumed_id && *id != job.id),
-                    ..JobResult::default()
-                })
-            }
-            .boxed()
-        }
-        JobKind::Drill => {
-            let repository_order = drill::repository_rotation(&archive, state);
-            let consensus = Arc::clone(consensus);
-            async move {
-                let (text, drilled) =
-                    drill::run_scheduled(&archive, consensus.as_ref(), &job.id, repository_order).await?;
-                Ok(JobResult {
-                    text,
-                    drilled,
-                    ..JobResult::default()
-                })
-            }
-            .boxed()
-        }
-        JobKind::Dump => {
-            let databases = state.settings.dump_databases.split(',');
-            let databases = databases
-                .filter(|name| !name.is_empty())
-                .map(str::to_owned)
-                .collect();
-            let runs_to_keep = state.settings.dump_keep as usize;
-            // The number of parallel connections per database, as in `pg_dump --jobs`.
-            let jobs = state.settings.dump_jobs;
-            async move {
-                Ok(
-                    dumps::run_scheduled(archive, job.id, databases, runs_to_keep, jobs)
-                        .await?
-                        .into(),
-                )
-            }
-            .boxed()
-        }
+        JobKind::Backup => start_backup(archive, consensus, meters, state, job),
+        JobKind::Drill => start_drill(archive, Arc::clone(consensus), state, job.id),
+        JobKind::Dump => start_dump(archive, state, job.id),
         JobKind::Expire => async move { Ok(maintenance::expire_all(archive).await?.into()) }.boxed(),
-        JobKind::Verify => {
-            let sample_percent = state.settings.verify_share_percent;
-            async move {
-                Ok(match maintenance::verify_sample(archive, sample_percent).await? {
-                    VerifyOutcome::Intact(text) => text.into(),
-                    VerifyOutcome::Damaged(text) => JobResult {
-                        text,
-                        alarm: true,
-                        ..JobResult::default()
-                    },
-                })
-            }
-            .boxed()
-        }
+        JobKind::Verify => start_verification(archive, state.settings.verify_share_percent),
     }
+}
+
+fn start_backup(
+    archive: Arc<Archive>,
+    consensus: &Arc<dyn Consensus>,
+    meters: &Meters,
+    state: &ClusterState,
+    job: JobRun,
+) -> JobFuture {
+    // A rate of 0 means unlimited.
+    let rate_mb = state.settings.backup_rate_mb;
+    let max_rate_kb = (rate_mb > 0).then(|| rate_mb.saturating_mul(1024));
+    let attempts = || state.jobs.attempts_for(job.kind, job.due);
+    let request = state.jobs.requested.get(&job.kind);
+    let is_requested = request.is_some_and(|request| request.at == job.due);
+    let is_retry = attempts().any(|record| record.outcome == JobOutcome::Failed);
+    let earlier_attempts = attempts().map(|record| record.id.clone()).collect();
+    let (consensus, claimed_job) = (Arc::clone(consensus), job.clone());
+    let scheduled = ScheduledBackup {
+        earlier_attempts,
+        extent: incremental::scheduled_scope(state.settings.backup_full_every, is_requested, is_retry),
+        meters: meters.clone(),
+        check_claim: Box::new(move || confirm_claim(Arc::clone(&consensus), claimed_job.clone()).boxed()),
+    };
+    let can_record_resumed_id = state.level >= RESUMED_ID_LEVEL;
+    async move {
+        let (id, text) = backups::run_scheduled(archive, job.id.clone(), max_rate_kb, scheduled).await?;
+        Ok(JobResult {
+            text,
+            resumed: Some(id).filter(|id| can_record_resumed_id && *id != job.id),
+            ..JobResult::default()
+        })
+    }
+    .boxed()
+}
+
+fn start_drill(
+    archive: Arc<Archive>,
+    consensus: Arc<dyn Consensus>,
+    state: &ClusterState,
+    id: String,
+) -> JobFuture {
+    let rotation = drill::repository_rotation(&archive, state);
+    async move {
+        let (text, drilled) = drill::run_scheduled(&archive, consensus.as_ref(), &id, rotation).await?;
+        Ok(JobResult {
+            text,
+            drilled,
+            ..JobResult::default()
+        })
+    }
+    .boxed()
+}
+
+fn start_dump(archive: Arc<Archive>, state: &ClusterState, id: String) -> JobFuture {
+    let names = state.settings.dump_databases.split(',');
+    let databases = names.filter(|name| !name.is_empty()).map(str::to_owned).collect();
+    let runs_to_keep = state.settings.dump_keep as usize;
+    let connections = state.settings.dump_jobs;
+    async move {
+        let summary = dumps::run_scheduled(archive, id, databases, runs_to_keep, connections).await?;
+        Ok(summary.into())
+    }
+    .boxed()
+}
+
+fn start_verification(archive: Arc<Archive>, sample_percent: u32) -> JobFuture {
+    async move {
+        Ok(match maintenance::verify_sample(archive, sample_percent).await? {
+            VerifyOutcome::Intact(text) => text.into(),
+            VerifyOutcome::Damaged(text) => JobResult {
+                text,
+                alarm: true,
+                ..JobResult::default()
+            },
+        })
+    }
+    .boxed()
 }
 
 /// Confirms through Raft that the job is still assigned to this node. From then on, the cluster accepts the job's

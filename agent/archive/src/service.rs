@@ -4,31 +4,34 @@
 //! read the archive's status and schedule. Other agents call `switch_wal` and `fetch_wal`. A long operation runs in its
 //! own task and streams its progress to the client.
 
+mod manual_drill;
+
 use super::backup::{archiving, backups};
 use super::compare;
+use super::drill;
 use super::drill::drill_target::DrillTarget;
-use super::drill::{self, DrillResult, DrillScope};
 use super::dump::dumps::{self, DumpOptions, DumpSelection};
-use super::scheduled_jobs::{self, JobResult};
+use super::scheduled_jobs;
 use super::{
     Archive, restore::restore_in_place, schedule, wal::discarded_wal, wal::local_wal, wal::ready_queue,
 };
-use agent_core::api_states::{BackupPhase, DrillPhase};
+use agent_core::api_states::BackupPhase;
 use agent_core::cluster::JobKind;
 use agent_ports::Consensus;
 use agent_ports::grpc_error::refuse;
 use agent_ports::wall_time::{now, stamp};
+use manual_drill::ManualDrill;
 use proto::archive::archive_server::Archive as ArchiveRpc;
 use proto::archive::{
-    ArchiveStatus, BackupProgress, CreateBackupRequest, CreateDumpRequest, DrillOutcome, DrillProgress,
-    DrillRequest, DumpProgress, FetchWalRequest, RepositoryStatus, RestoreClusterReply,
-    RestoreClusterRequest, ScheduleReply, ScheduleRequest, StatusRequest, SwitchWalReply, SwitchWalRequest,
-    WalPiece,
+    ArchiveStatus, BackupProgress, CreateBackupRequest, CreateDumpRequest, DrillProgress, DrillRequest,
+    DumpProgress, FetchWalRequest, RepositoryStatus, RestoreClusterReply, RestoreClusterRequest,
+    ScheduleReply, ScheduleRequest, StatusRequest, SwitchWalReply, SwitchWalRequest, WalPiece,
 };
 use proto::archive::{CompareStandbyRequest, Comparison, DigestMessage};
 use repository::WalName;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
@@ -119,39 +122,39 @@ fn check_id(id: &str) -> Result<(), Status> {
     }
 }
 
-impl From<DrillResult> for DrillOutcome {
-    fn from(result: DrillResult) -> DrillOutcome {
-        DrillOutcome {
-            succeeded: result.succeeded,
-            error: result.error,
-            id: result.id,
-            node: result.node,
-            backup: result.backup,
-            timeline: result.timeline,
-            target_lsn: result.target_lsn,
-            expected_lsn: result.expected_lsn,
-            reached_lsn: result.reached_lsn,
-            restore_ms: result.restore_ms,
-            recovery_ms: result.recovery_ms,
-            checks_ms: result.checks_ms,
-            bytes: result.bytes,
-            wal_segments: result.wal_segments,
-            // The outcomes of `pg_verifybackup` and `pg_amcheck`.
-            verified: result.verified,
-            amcheck: result.amcheck,
-            // The newest epoch (the numbered tenure of a primary) that is recorded in the restored data, and its time.
-            newest_epoch: result.newest_epoch,
-            newest_epoch_at: result.newest_epoch_at,
-            query_rows: result.query_rows,
-            warnings: result.warnings,
-            repository: result.repository,
-            // Which backup was restored: `newest` or `older`.
-            which: result.which,
-            // The latest of the timestamps that the primary writes every second, as found in the restored data.
-            canary_unix_ms: result.canary_unix_ms,
-            reached_unix_ms: result.reached_unix_ms,
-            comparison: result.comparison,
+/// Returns the runtime for long operations.
+fn job_runtime(archive: &Archive) -> Result<Handle, Status> {
+    let handle = archive.jobs.handle().cloned();
+    handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))
+}
+
+/// Forwards the progress of a backup until it ends or the client leaves. The backup continues without a client.
+async fn forward_backup_progress(
+    mut progress: watch::Receiver<BackupProgress>,
+    sender: mpsc::Sender<Result<BackupProgress, Status>>,
+) {
+    loop {
+        let current = progress.borrow_and_update().clone();
+        let is_last = current.outcome.is_some();
+        if sender.send(Ok(current)).await.is_err() || is_last {
+            return;
         }
+        tokio::select! {
+            () = sender.closed() => return,
+            changed = progress.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// Switches WAL on the primary if a standby needs the open segment `name` and cannot stream it. Otherwise the standby
+/// would wait for `archive_timeout`.
+async fn complete_unstreamable_segment(archive: &Archive, name: WalName) {
+    let is_stuck = |bytes| local_wal::is_open_and_unstreamable(&archive.config.data_dir, name, bytes);
+    if (archive.view)().is_holder
+        && archive.source.segment_bytes().is_some_and(is_stuck)
+        && let Err(error) = archive.source.switch_wal().await
+    {
+        tracing::warn!(%error, segment = %name, "could not complete the WAL segment that a standby needs");
     }
 }
 
@@ -191,8 +194,7 @@ impl ArchiveRpc for ArchiveService {
             ));
             progress
         };
-        // The backup runs on its own. The task below only forwards its progress, until it ends or the client leaves.
-        let mut progress = archive.backups.join_or_begin(&id, begin).map_err(|busy| {
+        let progress = archive.backups.join_or_begin(&id, begin).map_err(|busy| {
             refuse(
                 Code::FailedPrecondition,
                 "backup-under-way",
@@ -201,19 +203,7 @@ impl ArchiveRpc for ArchiveService {
             )
         })?;
         let (sender, receiver) = mpsc::channel(4);
-        tokio::spawn(async move {
-            loop {
-                let current = progress.borrow_and_update().clone();
-                let is_last = current.outcome.is_some();
-                if sender.send(Ok(current)).await.is_err() || is_last {
-                    return;
-                }
-                tokio::select! {
-                    () = sender.closed() => return,
-                    changed = progress.changed() => if changed.is_err() { return },
-                }
-            }
-        });
+        tokio::spawn(forward_backup_progress(progress, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
@@ -331,56 +321,16 @@ impl ArchiveRpc for ArchiveService {
         } else {
             DrillTarget::Newest
         };
-        // Drills take turns among the repositories.
-        let rotation = drill::repository_rotation(&archive, &self.consensus.state());
+        let manual_drill = ManualDrill {
+            id,
+            target,
+            compares: !random && !skip_comparison,
+            repositories: drill::repository_rotation(&archive, &self.consensus.state()),
+            begun: Instant::now(),
+        };
         let (sender, receiver) = mpsc::channel(8);
-        let consensus = Arc::clone(&self.consensus);
-        let begun = Instant::now();
-        let elapsed = move || u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let handle = archive.jobs.handle().cloned();
-        let handle = handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))?;
-        handle.spawn(async move {
-            let report_phase = |phase: DrillPhase| {
-                let progress = DrillProgress {
-                    phase: phase.name().to_owned(),
-                    elapsed_ms: elapsed(),
-                    outcome: None,
-                    ..Default::default()
-                };
-                // Progress messages are dropped rather than waited for.
-                let _ = sender.try_send(Ok(progress));
-            };
-            let scope = DrillScope {
-                which: target,
-                compares: !random && !skip_comparison,
-                repositories: &rotation,
-            };
-            let result = tokio::select! {
-                result = drill::run(&archive, consensus.as_ref(), &id, scope, report_phase) => result,
-                () = sender.closed() => return,
-            };
-            if result.succeeded {
-                let done = JobResult {
-                    text: result.summary(),
-                    drilled: vec![result.to_record()],
-                    ..JobResult::default()
-                };
-                let began = result.began_unix_ms;
-                scheduled_jobs::record_manual_job(&consensus, JobKind::Drill, &id, done, began).await;
-            }
-            let phase = if result.succeeded {
-                DrillPhase::Done
-            } else {
-                DrillPhase::Failed
-            };
-            let last = DrillProgress {
-                phase: phase.name().to_owned(),
-                elapsed_ms: elapsed(),
-                outcome: Some(result.into()),
-                ..Default::default()
-            };
-            let _ = sender.send(Ok(last)).await;
-        });
+        let handle = job_runtime(&archive)?;
+        handle.spawn(manual_drill.run(archive, Arc::clone(&self.consensus), sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
@@ -400,8 +350,7 @@ impl ArchiveRpc for ArchiveService {
             ));
         }
         let (sender, receiver) = mpsc::channel(1);
-        let handle = archive.jobs.handle().cloned();
-        let handle = handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))?;
+        let handle = job_runtime(&archive)?;
         handle.spawn(async move {
             tokio::select! {
                 result = compare::standby::compare(&archive, consensus.as_ref()) => drop(sender.send(Ok(result)).await),
@@ -421,8 +370,7 @@ impl ArchiveRpc for ArchiveService {
         let request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let archive = Arc::clone(self.archive()?);
         let (sender, receiver) = mpsc::channel(8);
-        let handle = archive.jobs.handle().cloned();
-        let handle = handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))?;
+        let handle = job_runtime(&archive)?;
         handle.spawn(compare::remote::serve(archive, request, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
@@ -450,8 +398,7 @@ impl ArchiveRpc for ArchiveService {
             jobs: jobs.min(16),
         };
         let ((sender, receiver), consensus) = (mpsc::channel(4), Arc::clone(&self.consensus));
-        let handle = archive.jobs.handle().cloned();
-        let handle = handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))?;
+        let handle = job_runtime(&archive)?;
         handle.spawn(async move {
             let client = sender.clone();
             tokio::select! {
@@ -491,14 +438,7 @@ impl ArchiveRpc for ArchiveService {
         };
         // The system identifier comes from the local data directory. Without one, this node has no WAL to send.
         let (system_id, _) = archive.source.identity().ok_or_else(not_found)?;
-        // Otherwise the standby would wait for `archive_timeout`.
-        let is_stuck = |bytes| local_wal::is_open_and_unstreamable(&archive.config.data_dir, name, bytes);
-        if (archive.view)().is_holder
-            && archive.source.segment_bytes().is_some_and(is_stuck)
-            && let Err(error) = archive.source.switch_wal().await
-        {
-            tracing::warn!(%error, segment = %name, "could not complete the WAL segment that a standby needs");
-        }
+        complete_unstreamable_segment(archive, name).await;
         // Limit the number of concurrent transfers. The permit is held until the last chunk has been sent.
         let permit = Arc::clone(&archive.peer_transfers).acquire_owned().await;
         let permit = permit.map_err(|error| Status::unavailable(error.to_string()))?;
