@@ -15,6 +15,7 @@ use agent_core::cluster::{AssignError, SETTING_KEYS, Settings, SettingsError, So
 use agent_ports::source_conninfo;
 use node_toml::defaults;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::{Component, Path, PathBuf};
 use trust::PkiFiles;
 
@@ -291,30 +292,8 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
     let data_dir = path(reader, "postgres.data_dir", true);
     let bin_dir = path(reader, "postgres.bin_dir", false);
     let listen = listen(reader, "postgres.listen", defaults::POSTGRES_PORT);
-    let advertise = match (advertise(reader, "postgres.advertise"), listen) {
-        (Advertise::Valid(given), _) => Some(given),
-        (Advertise::Unset, Some(listen)) => {
-            let address = address_unless_wildcard(listen);
-            if address.is_none() {
-                reader.add_problem(
-                    "postgres.advertise",
-                    "required key is missing; specify the host:port at which clients and standbys \
-                     reach the server, because it listens on all addresses",
-                );
-            }
-            address
-        }
-        (Advertise::Invalid, _) | (Advertise::Unset, None) => None,
-    };
-    let socket_dir =
-        path(reader, "postgres.socket_dir", false).unwrap_or_else(|| PathBuf::from(defaults::SOCKET_DIR));
-    if socket_dir.as_os_str().len() + SOCKET_NAME_LEN > SOCKET_PATH_MAX {
-        let max_len = SOCKET_PATH_MAX - SOCKET_NAME_LEN;
-        reader.add_problem(
-            "postgres.socket_dir",
-            format!("path is too long for a Unix-domain socket (maximum {max_len} bytes)"),
-        );
-    }
+    let advertise = postgres_advertise(reader, listen);
+    let socket_dir = socket_dir(reader);
     let names = server::names(reader);
     let os_user = reader.text("postgres.os_user");
     if os_user.as_deref().is_some_and(str::is_empty) {
@@ -322,19 +301,7 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
     }
     let superuser = role(reader, "postgres.superuser").unwrap_or_else(|| defaults::SUPERUSER.to_owned());
     let hba = hba(reader);
-    let parameters = reader.table("postgres.parameters");
-    for (name, value) in &parameters {
-        let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.');
-        if name.is_empty() || !name.chars().all(is_name_char) {
-            reader.add_problem("postgres.parameters", format!("invalid parameter name {name:?}"));
-        }
-        if value.contains(['\n', '\r', '\0']) {
-            reader.add_problem(
-                "postgres.parameters",
-                format!("the value of {name} must be on one line"),
-            );
-        }
-    }
+    let parameters = parameters(reader);
     let tablespace_map = tablespace_map(reader);
     let wal_dir = path(reader, "postgres.wal_dir", false);
     let environment_file = path(reader, "postgres.environment_file", false);
@@ -357,6 +324,54 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
         initdb_options,
         log_max_bytes,
     })
+}
+
+fn postgres_advertise(reader: &mut Reader, listen: Option<SocketAddr>) -> Option<HostPort> {
+    match (advertise(reader, "postgres.advertise"), listen) {
+        (Advertise::Valid(given), _) => Some(given),
+        (Advertise::Unset, Some(listen)) => {
+            let address = address_unless_wildcard(listen);
+            if address.is_none() {
+                reader.add_problem(
+                    "postgres.advertise",
+                    "required key is missing; specify the host:port at which clients and standbys \
+                     reach the server, because it listens on all addresses",
+                );
+            }
+            address
+        }
+        (Advertise::Invalid, _) | (Advertise::Unset, None) => None,
+    }
+}
+
+fn socket_dir(reader: &mut Reader) -> PathBuf {
+    let socket_dir =
+        path(reader, "postgres.socket_dir", false).unwrap_or_else(|| PathBuf::from(defaults::SOCKET_DIR));
+    if socket_dir.as_os_str().len() + SOCKET_NAME_LEN > SOCKET_PATH_MAX {
+        let max_len = SOCKET_PATH_MAX - SOCKET_NAME_LEN;
+        reader.add_problem(
+            "postgres.socket_dir",
+            format!("path is too long for a Unix-domain socket (maximum {max_len} bytes)"),
+        );
+    }
+    socket_dir
+}
+
+fn parameters(reader: &mut Reader) -> BTreeMap<String, String> {
+    let parameters = reader.table("postgres.parameters");
+    for (name, value) in &parameters {
+        let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.');
+        if name.is_empty() || !name.chars().all(is_name_char) {
+            reader.add_problem("postgres.parameters", format!("invalid parameter name {name:?}"));
+        }
+        if value.contains(['\n', '\r', '\0']) {
+            reader.add_problem(
+                "postgres.parameters",
+                format!("the value of {name} must be on one line"),
+            );
+        }
+    }
+    parameters
 }
 
 fn tablespace_map(reader: &mut Reader) -> BTreeMap<PathBuf, PathBuf> {
@@ -397,36 +412,38 @@ fn hba(reader: &mut Reader) -> Vec<String> {
             ValueKind::String(text) => text.trim(),
             _ => "",
         };
-        let kind = text.split_whitespace().next().unwrap_or_default();
-        let is_known_type = [
-            "local",
-            "host",
-            "hostssl",
-            "hostnossl",
-            "hostgssenc",
-            "hostnogssenc",
-        ]
-        .contains(&kind);
-        let field_count = text.split_whitespace().count();
-        // An entry must be one line, and either a comment or a known connection type with at least four fields.
-        if text.contains(['\n', '\r'])
-            || !(is_known_type || text.starts_with('#'))
-            || (is_known_type && field_count < 4)
-        {
-            let position = index + 1;
-            let text = redact::text(text);
-            reader.add_problem(
-                "postgres.hba",
-                format!(
-                    "invalid pg_hba.conf entry {text:?} at position {position}; expected an entry such as \
-                 \"host all all 10.0.0.0/8 scram-sha-256\""
-                ),
-            );
-        } else {
+        if is_hba_line(text) {
             lines.push(text.to_owned());
+            continue;
         }
+        let position = index + 1;
+        let text = redact::text(text);
+        reader.add_problem(
+            "postgres.hba",
+            format!(
+                "invalid pg_hba.conf entry {text:?} at position {position}; expected an entry such as \
+                 \"host all all 10.0.0.0/8 scram-sha-256\""
+            ),
+        );
     }
     lines
+}
+
+fn is_hba_line(text: &str) -> bool {
+    const CONNECTION_TYPES: [&str; 6] = [
+        "local",
+        "host",
+        "hostssl",
+        "hostnossl",
+        "hostgssenc",
+        "hostnogssenc",
+    ];
+    const MIN_FIELDS: usize = 4;
+    if text.contains(['\n', '\r']) {
+        return false;
+    }
+    let fields: Vec<&str> = text.split_whitespace().collect();
+    text.starts_with('#') || (fields.len() >= MIN_FIELDS && CONNECTION_TYPES.contains(&fields[0]))
 }
 
 /// Reads and validates a database role name.
