@@ -30,45 +30,46 @@ const HTTP_FIELDS: [&str; 8] = [
     "status_contains",
     "headers",
 ];
-/// The maximum `delay_s`, in seconds.
-const DELAY_MAX: u64 = 60;
+const MAX_DELAY_S: u64 = 60;
 
 pub(super) fn fencing(reader: &mut Reader) -> Fencing {
     let kernel_lease = policy(reader, "fencing.kernel_lease").unwrap_or(FencePolicy::Automatic);
     let watchdog = policy(reader, "fencing.watchdog").unwrap_or(FencePolicy::Off);
-    // The path is optional (`false`). Below, an invalid number yields a stand-in, so that the remaining keys are still
-    // checked.
-    let watchdog_device = super::build::path(reader, "fencing.watchdog_device", false)
+    let is_required = false;
+    let watchdog_device = super::build::path(reader, "fencing.watchdog_device", is_required)
         .unwrap_or_else(|| PathBuf::from("/dev/watchdog"));
-    let watchdog_timeout_s = match reader
-        .scalar("fencing.watchdog_timeout_s")
-        .map(|text| Unit::Seconds.parse(&text))
-    {
-        None => 1,
-        Some(Ok(seconds)) if (1..=60).contains(&seconds) => seconds,
-        Some(_) => {
-            reader.reject_value("fencing.watchdog_timeout_s");
-            1
-        }
-    };
-    let suspend_s = match reader
-        .scalar("fencing.suspend_s")
-        .map(|text| Unit::Seconds.parse(&text))
-    {
-        None => 10,
-        Some(Ok(seconds)) if seconds <= 60 => seconds,
-        Some(_) => {
-            reader.reject_value("fencing.suspend_s");
-            0
-        }
-    };
     Fencing {
         kernel_lease,
         watchdog,
         watchdog_device,
-        watchdog_timeout_s,
-        suspend: Duration::from_secs(suspend_s),
+        watchdog_timeout_s: watchdog_timeout_s(reader),
+        suspend: Duration::from_secs(suspend_s(reader)),
         devices: entries(reader, DEVICES, device),
+    }
+}
+
+/// An invalid value yields a stand-in, so that the remaining keys are still checked.
+fn watchdog_timeout_s(reader: &mut Reader) -> u64 {
+    const KEY: &str = "fencing.watchdog_timeout_s";
+    match reader.scalar(KEY).map(|text| Unit::Seconds.parse(&text)) {
+        None => 1,
+        Some(Ok(seconds)) if (1..=60).contains(&seconds) => seconds,
+        Some(_) => {
+            reader.reject_value(KEY);
+            1
+        }
+    }
+}
+
+fn suspend_s(reader: &mut Reader) -> u64 {
+    const KEY: &str = "fencing.suspend_s";
+    match reader.scalar(KEY).map(|text| Unit::Seconds.parse(&text)) {
+        None => 10,
+        Some(Ok(seconds)) if seconds <= 60 => seconds,
+        Some(_) => {
+            reader.reject_value(KEY);
+            0
+        }
     }
 }
 
@@ -89,50 +90,46 @@ fn device(entry: &Value) -> Result<FenceDevice, EntryError> {
     };
     let fields = known_fields(fields, &FIELDS)?;
     let node = text(&fields, "node")?.ok_or(EntryError::MissingNode)?;
-    // The delay may be from 0 to `DELAY_MAX` seconds.
-    let delay = seconds(&fields, "delay_s", 0, DELAY_MAX)?.unwrap_or(0);
-    let options = string_table(&fields, "options")?;
-    let method = match (text(&fields, "agent")?, fields.get("command"), fields.get("http")) {
-        (Some(program), None, None) => FenceMethod::Agent {
-            program: absolute("agent", &program)?,
-            options,
-        },
-        (None, Some(command), None) => {
-            if !options.is_empty() {
-                return Err(EntryError::MisplacedOptions {
-                    instead: "a command takes arguments",
-                });
-            }
-            let ValueKind::Array(words) = &command.kind else {
-                return Err(EntryError::invalid(
-                    "command",
-                    "a list: a program and its arguments",
-                ));
-            };
-            let mut words = words.iter().map(scalar);
-            let program = words.next().flatten().ok_or(EntryError::MissingProgram)?;
-            FenceMethod::Command {
-                program: absolute("command", &program)?,
-                arguments: words
-                    .collect::<Option<_>>()
-                    .ok_or_else(|| EntryError::invalid("command", "a list of strings"))?,
-            }
-        }
-        (None, None, Some(http)) => {
-            if !options.is_empty() {
-                return Err(EntryError::MisplacedOptions {
-                    instead: "an HTTP call takes headers",
-                });
-            }
-            FenceMethod::Http(Box::new(http_call(http)?))
-        }
-        // None or several of `agent`, `command` and `http` are set.
-        _ => return Err(EntryError::AmbiguousMethod),
-    };
+    let delay_s = seconds(&fields, "delay_s", 0, MAX_DELAY_S)?.unwrap_or(0);
     Ok(FenceDevice {
         node,
-        delay: Duration::from_secs(delay),
-        method,
+        delay: Duration::from_secs(delay_s),
+        method: fence_method(&fields)?,
+    })
+}
+
+fn fence_method(fields: &Table) -> Result<FenceMethod, EntryError> {
+    let options = string_table(fields, "options")?;
+    match (text(fields, "agent")?, fields.get("command"), fields.get("http")) {
+        (Some(program), None, None) => Ok(FenceMethod::Agent {
+            program: absolute("agent", &program)?,
+            options,
+        }),
+        (None, Some(_), None) if !options.is_empty() => Err(EntryError::MisplacedOptions {
+            instead: "a command takes arguments",
+        }),
+        (None, None, Some(_)) if !options.is_empty() => Err(EntryError::MisplacedOptions {
+            instead: "an HTTP call takes headers",
+        }),
+        (None, Some(command), None) => fence_command(command),
+        (None, None, Some(http)) => Ok(FenceMethod::Http(Box::new(http_call(http)?))),
+        _ => Err(EntryError::AmbiguousMethod),
+    }
+}
+
+fn fence_command(command: &Value) -> Result<FenceMethod, EntryError> {
+    let ValueKind::Array(words) = &command.kind else {
+        return Err(EntryError::invalid(
+            "command",
+            "a list: a program and its arguments",
+        ));
+    };
+    let mut words = words.iter().map(scalar);
+    let program = words.next().flatten().ok_or(EntryError::MissingProgram)?;
+    let arguments: Option<Vec<String>> = words.collect();
+    Ok(FenceMethod::Command {
+        program: absolute("command", &program)?,
+        arguments: arguments.ok_or_else(|| EntryError::invalid("command", "a list of strings"))?,
     })
 }
 
@@ -153,14 +150,6 @@ fn http_call(value: &Value) -> Result<HttpCall, EntryError> {
             "GET, POST, PUT, PATCH or DELETE",
         ));
     }
-    let code = |key: &str| match fields.get(key).map(|value| &value.kind) {
-        None => Ok(200),
-        Some(ValueKind::I64(code)) if (100..=599).contains(code) => Ok(u16::try_from(*code).unwrap_or(200)),
-        Some(_) => Err(EntryError::invalid(
-            format!("http.{key}"),
-            "a status from 100 to 599",
-        )),
-    };
     let (url, status_url) = (url(&fields, "url")?, url(&fields, "status_url")?);
     let ca_file = text(&fields, "ca_file")?.map(PathBuf::from);
     if ca_file.as_ref().is_some_and(|file| file.is_relative()) {
@@ -173,12 +162,23 @@ fn http_call(value: &Value) -> Result<HttpCall, EntryError> {
         method,
         url,
         ca_file,
-        expect: code("expect")?,
+        expect: status_code(&fields, "expect")?,
         status_url,
-        status_expect: code("status_expect")?,
+        status_expect: status_code(&fields, "status_expect")?,
         status_contains: text(&fields, "status_contains")?,
         headers: string_table(&fields, "headers")?,
     })
+}
+
+fn status_code(fields: &Table, key: &str) -> Result<u16, EntryError> {
+    match fields.get(key).map(|value| &value.kind) {
+        None => Ok(200),
+        Some(ValueKind::I64(code)) if (100..=599).contains(code) => Ok(u16::try_from(*code).unwrap_or(200)),
+        Some(_) => Err(EntryError::invalid(
+            format!("http.{key}"),
+            "a status from 100 to 599",
+        )),
+    }
 }
 
 fn url(fields: &Table, key: &'static str) -> Result<String, EntryError> {
@@ -223,45 +223,49 @@ fn string_table(fields: &Table, key: &str) -> Result<BTreeMap<String, String>, E
 
 /// Formats the devices for `--dump-config`, with possible secrets redacted.
 pub(super) fn to_toml(devices: &[FenceDevice]) -> toml::Value {
-    let redacted = |table: &BTreeMap<String, String>| {
-        let masked = table.iter().map(|(name, value)| {
-            let value = if is_secret(name) { redact::MASK } else { value };
-            (name.clone(), value.into())
-        });
-        toml::Value::Table(masked.collect())
-    };
-    let tables = devices.iter().map(|device| {
-        let delay = i64::try_from(device.delay.as_secs()).unwrap_or_default();
-        let mut entry = vec![("node", device.node.as_str().into()), ("delay_s", delay.into())];
-        match &device.method {
-            FenceMethod::Agent { program, options } => {
-                entry.push(("agent", program.display().to_string().into()));
-                entry.push(("options", redacted(options)));
-            }
-            FenceMethod::Command { program, arguments } => {
-                entry.push(("command", command_to_toml(program, arguments)));
-            }
-            FenceMethod::Http(call) => {
-                let mut http = vec![
-                    ("method", call.method.as_str().into()),
-                    ("url", call.url.as_str().into()),
-                    ("expect", i64::from(call.expect).into()),
-                    ("status_url", call.status_url.as_str().into()),
-                    ("status_expect", i64::from(call.status_expect).into()),
-                ];
-                if let Some(text) = &call.status_contains {
-                    http.push(("status_contains", text.as_str().into()));
-                }
-                if let Some(file) = &call.ca_file {
-                    http.push(("ca_file", file.display().to_string().into()));
-                }
-                http.push(("headers", redacted(&call.headers)));
-                entry.push(("http", table_to_toml(http)));
-            }
+    toml::Value::Array(devices.iter().map(device_to_toml).collect())
+}
+
+fn device_to_toml(device: &FenceDevice) -> toml::Value {
+    let delay = i64::try_from(device.delay.as_secs()).unwrap_or_default();
+    let mut entry = vec![("node", device.node.as_str().into()), ("delay_s", delay.into())];
+    match &device.method {
+        FenceMethod::Agent { program, options } => {
+            entry.push(("agent", program.display().to_string().into()));
+            entry.push(("options", redacted(options)));
         }
-        table_to_toml(entry)
+        FenceMethod::Command { program, arguments } => {
+            entry.push(("command", command_to_toml(program, arguments)));
+        }
+        FenceMethod::Http(call) => entry.push(("http", http_call_to_toml(call))),
+    }
+    table_to_toml(entry)
+}
+
+fn http_call_to_toml(call: &HttpCall) -> toml::Value {
+    let mut http = vec![
+        ("method", call.method.as_str().into()),
+        ("url", call.url.as_str().into()),
+        ("expect", i64::from(call.expect).into()),
+        ("status_url", call.status_url.as_str().into()),
+        ("status_expect", i64::from(call.status_expect).into()),
+    ];
+    if let Some(text) = &call.status_contains {
+        http.push(("status_contains", text.as_str().into()));
+    }
+    if let Some(file) = &call.ca_file {
+        http.push(("ca_file", file.display().to_string().into()));
+    }
+    http.push(("headers", redacted(&call.headers)));
+    table_to_toml(http)
+}
+
+fn redacted(table: &BTreeMap<String, String>) -> toml::Value {
+    let masked = table.iter().map(|(name, value)| {
+        let value = if is_secret(name) { redact::MASK } else { value };
+        (name.clone(), value.into())
     });
-    toml::Value::Array(tables.collect())
+    toml::Value::Table(masked.collect())
 }
 
 #[cfg(test)]

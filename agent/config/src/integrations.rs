@@ -4,7 +4,7 @@
 use super::IpNet;
 use super::closest_match;
 use super::entry::{
-    EntryError, absolute, command_to_toml, entries, known_fields, seconds, table_to_toml, text,
+    EntryError, Table, absolute, command_to_toml, entries, known_fields, seconds, table_to_toml, text,
 };
 use super::reader::{Reader, scalar};
 use ::config::{Value, ValueKind};
@@ -68,7 +68,10 @@ impl std::fmt::Display for Addresses {
 
 const HOOKS: &str = "hooks.run";
 const POOLERS: &str = "poolers.pgbouncer";
-const FIELDS: [&str; 5] = ["on", "command", "timeout_s", "tries", "wait"];
+const HOOK_FIELDS: [&str; 5] = ["on", "command", "timeout_s", "tries", "wait"];
+const DEFAULT_TIMEOUT_S: u64 = 30;
+const MAX_TIMEOUT_S: u64 = 3_600;
+const MAX_TRIES: i64 = 100;
 
 /// A command that runs on certain events.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,45 +99,64 @@ fn hook(entry: &Value) -> Result<Hook, EntryError> {
             example: "{ on = [\"promotion\"], command = [\"/usr/local/sbin/notify\"] }",
         });
     };
-    let fields = known_fields(fields, &FIELDS)?;
-    let strings = |key: &str| match fields.get(key).map(|value| &value.kind) {
-        Some(ValueKind::Array(strings)) => strings.iter().map(scalar).collect::<Option<Vec<String>>>(),
-        _ => None,
-    };
-    let on = strings("on")
-        .filter(|on| !on.is_empty())
+    let fields = known_fields(fields, &HOOK_FIELDS)?;
+    let events = string_list(&fields, "on")
+        .filter(|events| !events.is_empty())
         .ok_or_else(|| EntryError::invalid("on", "a list of events"))?;
-    let parse_event = |name: &String| {
-        let found = HookEvent::ALL.into_iter().find(|event| event.name() == name);
-        found.ok_or_else(|| EntryError::UnknownEvent {
-            name: name.clone(),
-            closest: closest_match(name, HookEvent::ALL.map(HookEvent::name)),
-        })
-    };
-    let mut command = strings("command").unwrap_or_default().into_iter();
+    let mut command = string_list(&fields, "command").unwrap_or_default().into_iter();
     let program = command
         .next()
         .ok_or_else(|| EntryError::invalid("command", "a list: a program and its arguments"))?;
-    // Reads an integer from 1 to `max`, or returns `default` if the key is absent.
-    let number = |key: &'static str, default: i64, max: i64| match fields.get(key).map(|value| &value.kind) {
-        None => Ok(default),
-        Some(ValueKind::I64(number)) if (1..=max).contains(number) => Ok(*number),
-        Some(_) => Err(EntryError::NumberOutOfRange { field: key, max }),
-    };
     let wait = match fields.get("wait").map(|value| &value.kind) {
         None => false,
         Some(ValueKind::Boolean(wait)) => *wait,
         Some(_) => return Err(EntryError::invalid("wait", "true or false")),
     };
     Ok(Hook {
-        on: on.iter().map(parse_event).collect::<Result<_, _>>()?,
+        on: events
+            .iter()
+            .map(|name| hook_event(name))
+            .collect::<Result<_, _>>()?,
         program: absolute("command", &program)?,
         arguments: command.collect(),
-        // The timeout is 1 to 3,600 seconds, 30 by default. There are at most 100 tries, and one by default.
-        timeout: Duration::from_secs(seconds(&fields, "timeout_s", 1, 3_600)?.unwrap_or(30)),
-        tries: u32::try_from(number("tries", 1, 100)?).unwrap_or(1),
+        timeout: hook_timeout(&fields)?,
+        tries: hook_tries(&fields)?,
         wait,
     })
+}
+
+/// Returns `None` if the field is missing, or is not a list of scalars.
+fn string_list(fields: &Table, key: &str) -> Option<Vec<String>> {
+    match &fields.get(key)?.kind {
+        ValueKind::Array(items) => items.iter().map(scalar).collect(),
+        _ => None,
+    }
+}
+
+fn hook_event(name: &str) -> Result<HookEvent, EntryError> {
+    let found = HookEvent::ALL.into_iter().find(|event| event.name() == name);
+    found.ok_or_else(|| EntryError::UnknownEvent {
+        name: name.to_owned(),
+        closest: closest_match(name, HookEvent::ALL.map(HookEvent::name)),
+    })
+}
+
+fn hook_timeout(fields: &Table) -> Result<Duration, EntryError> {
+    let timeout_s = seconds(fields, "timeout_s", 1, MAX_TIMEOUT_S)?;
+    Ok(Duration::from_secs(timeout_s.unwrap_or(DEFAULT_TIMEOUT_S)))
+}
+
+fn hook_tries(fields: &Table) -> Result<u32, EntryError> {
+    match fields.get("tries").map(|value| &value.kind) {
+        None => Ok(1),
+        Some(ValueKind::I64(tries)) if (1..=MAX_TRIES).contains(tries) => {
+            Ok(u32::try_from(*tries).unwrap_or(1))
+        }
+        Some(_) => Err(EntryError::NumberOutOfRange {
+            field: "tries",
+            max: MAX_TRIES,
+        }),
+    }
 }
 
 /// Reads the virtual IPs and their network interface. Returns `None` if there are none, or if a problem was recorded.
@@ -151,29 +173,25 @@ pub(super) fn addresses(reader: &mut Reader) -> Option<Addresses> {
             ),
         }
     }
-    let interface = reader.text(INTERFACE);
-    let is_valid_interface = |name: &String| {
-        let plain = |c: char| c.is_ascii_graphic() && c != '/';
-        // Linux limits an interface name to 15 bytes.
-        (1..16).contains(&name.len()) && name.chars().all(plain)
-    };
-    match interface {
-        Some(interface) if is_valid_interface(&interface) && !all.is_empty() => {
-            Some(Addresses { all, interface })
-        }
-        Some(interface) if !is_valid_interface(&interface) => {
-            reader.add_problem(INTERFACE, format!("invalid network interface name {interface:?}"));
-            None
-        }
-        None if !all.is_empty() => {
+    let Some(interface) = reader.text(INTERFACE) else {
+        if !all.is_empty() {
             reader.add_problem(
                 INTERFACE,
                 "required key is missing; specify the interface for the virtual IP, such as eth0",
             );
-            None
         }
-        _ => None,
+        return None;
+    };
+    if !is_valid_interface(&interface) {
+        reader.add_problem(INTERFACE, format!("invalid network interface name {interface:?}"));
+        return None;
     }
+    (!all.is_empty()).then_some(Addresses { all, interface })
+}
+
+fn is_valid_interface(name: &str) -> bool {
+    // Linux limits an interface name to 15 bytes.
+    (1..16).contains(&name.len()) && name.chars().all(|c| c.is_ascii_graphic() && c != '/')
 }
 
 /// Reads the connection strings of PgBouncer's admin consoles.

@@ -1,22 +1,18 @@
 //! Secrets in the node configuration: redaction of `--dump-config`, and the permissions of key files.
 
-use super::Loaded;
+use super::{Loaded, NodeConfig};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use toml::Value;
 
+/// Keys whose names suggest a secret, but that hold only a path, a variable name or an ID.
+const HARMLESS_KEYS: [&str; 4] = ["http.key", "security.key", "key_variable", "access_key_id"];
+
 /// Masks the secrets in `value`, the value of the key `name`. Every string is checked, so that new keys are covered by
-/// default. The four exempt keys have names that suggest a secret, but hold only a path, a variable name or an ID.
+/// default.
 pub(super) fn redact_value(name: &str, value: &mut Value) {
     match value {
-        Value::String(text)
-            if !matches!(
-                name,
-                "http.key" | "security.key" | "key_variable" | "access_key_id"
-            ) =>
-        {
-            *text = redact::setting(name, text);
-        }
+        Value::String(text) if !HARMLESS_KEYS.contains(&name) => *text = redact::setting(name, text),
         Value::Array(words) if name.ends_with("command") => {
             let arguments: Vec<String> = words
                 .iter()
@@ -72,12 +68,25 @@ pub(super) fn hide_arguments(name: &str, value: &mut Value) {
 
 /// A warning for each world-readable file with secrets. Group access is a supported way to share a key.
 pub(super) fn readable_files(node_file: &Path, loaded: &Loaded) -> Vec<String> {
-    let config = &loaded.config;
+    let mut files = key_files(&loaded.config);
+    if node_file_has_secrets(loaded) {
+        files.push(node_file.to_owned());
+    }
+    files.sort();
+    files.dedup();
+    files.retain(|file| is_world_readable(file));
+    let warning = |file: &PathBuf| {
+        format!(
+            "file \"{}\" is world-readable and may contain secrets; restrict it with chmod 600",
+            file.display()
+        )
+    };
+    files.iter().map(warning).collect()
+}
+
+/// Returns the files with keys or credentials that the configuration names.
+fn key_files(config: &NodeConfig) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = Vec::new();
-    let mut has_secrets = !config.fencing.devices.is_empty()
-        || config.cluster.follows.is_some()
-        || !config.poolers.is_empty()
-        || loaded.dump().contains(redact::MASK);
     files.extend(config.security.secret_file.clone());
     files.extend(config.security.pki.as_ref().map(|pki| pki.key.clone()));
     files.extend(config.http_tls.as_ref().map(|[_, key]| key.clone()));
@@ -87,47 +96,36 @@ pub(super) fn readable_files(node_file: &Path, loaded: &Loaded) -> Vec<String> {
         files.extend(sslkey.map(|file| postgres.data_dir.join(file)));
         files.extend(postgres.environment_file.clone());
         for name in ["ssl_key_file", "krb_server_keyfile"] {
-            files.extend(
-                postgres
-                    .parameters
-                    .get(name)
-                    .map(|file| postgres.data_dir.join(file)),
-            );
+            if let Some(file) = postgres.parameters.get(name) {
+                files.push(postgres.data_dir.join(file));
+            }
         }
     }
     for repository in &config.repositories {
-        has_secrets |= repository
-            .s3
-            .as_ref()
-            .is_some_and(|s3| s3.secret_access_key.is_some());
         files.extend(repository.key_file.clone());
-        files.extend(
-            repository
-                .gcs
-                .as_ref()
-                .and_then(|gcs| gcs.service_account_file.clone()),
-        );
-        files.extend(
-            repository
-                .azure
-                .as_ref()
-                .and_then(|azure| azure.access_key_file.clone()),
-        );
+        if let Some(gcs) = &repository.gcs {
+            files.extend(gcs.service_account_file.clone());
+        }
+        if let Some(azure) = &repository.azure {
+            files.extend(azure.access_key_file.clone());
+        }
     }
-    files.extend(has_secrets.then(|| node_file.to_owned()));
-    files.sort();
-    files.dedup();
-    files.retain(|file| {
-        std::fs::metadata(file)
-            .is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o004 != 0)
-    });
-    let warning = |file: &PathBuf| {
-        format!(
-            "file \"{}\" is world-readable and may contain secrets; restrict it with chmod 600",
-            file.display()
-        )
-    };
-    files.iter().map(warning).collect()
+    files
+}
+
+fn node_file_has_secrets(loaded: &Loaded) -> bool {
+    let config = &loaded.config;
+    let mut buckets = config.repositories.iter().filter_map(|it| it.s3.as_ref());
+    !config.fencing.devices.is_empty()
+        || config.cluster.follows.is_some()
+        || !config.poolers.is_empty()
+        || loaded.dump().contains(redact::MASK)
+        || buckets.any(|s3| s3.secret_access_key.is_some())
+}
+
+fn is_world_readable(file: &Path) -> bool {
+    std::fs::metadata(file)
+        .is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o004 != 0)
 }
 
 #[cfg(test)]
