@@ -1,14 +1,25 @@
 //! The metrics of the scheduled backup jobs and of WAL archiving.
 
 use super::checks::RequestContext;
-use super::prometheus::{MetricsPage, count, seconds};
+use super::prometheus::{MetricsPage, count, from_bool, seconds};
 use agent_core::cluster::{DrilledBackup, JobKind, JobOutcome, JobRecord};
+use agent_core::view::ArchiveReport;
 use std::time::Duration;
 
 pub(super) fn archive(page: &mut MetricsPage, context: &RequestContext<'_>) {
     let snapshot = context.snapshot;
-    let last_successes = &snapshot.state.jobs.last_done;
-    // Report the last success of each kind of job. The recorded times are in milliseconds.
+    last_successes(page, context);
+    if let Some(record) = snapshot.state.jobs.last_done.get(&JobKind::Drill) {
+        last_drill(page, record);
+    }
+    verify_alarm(page, context);
+    let local_report = snapshot.view.reports.get(&snapshot.node);
+    if let Some(report) = local_report.and_then(|(_, report)| report.archive.as_ref()) {
+        wal_archiving(page, report);
+    }
+}
+
+fn last_successes(page: &mut MetricsPage, context: &RequestContext<'_>) {
     for (kind, metric, help) in [
         (
             JobKind::Backup,
@@ -36,59 +47,57 @@ pub(super) fn archive(page: &mut MetricsPage, context: &RequestContext<'_>) {
             "Unix time of the last successful scheduled repository verification.",
         ),
     ] {
-        if let Some(record) = last_successes.get(&kind) {
+        if let Some(record) = context.snapshot.state.jobs.last_done.get(&kind) {
             page.gauge(metric, help, count(record.ended.0 / 1_000));
         }
     }
-    // Report how long the last drill took, and how far it recovered each backup.
-    if let Some(record) = last_successes.get(&JobKind::Drill) {
-        page.gauge(
-            "pgctl_drill_last_duration_seconds",
-            "Duration of the last restore drill.",
-            count(record.ended.0.saturating_sub(record.began.0) / 1_000),
-        );
-        // `reached` is the time of the latest recovered commit. `which` is `newest` for the repository's latest backup,
-        // and otherwise `older`.
-        let reached_series = |drilled: &DrilledBackup| {
-            let labels = vec![
-                ("repository", drilled.repository.clone()),
-                ("which", drilled.which.clone()),
-            ];
-            Some((labels, count(drilled.reached?.0 / 1_000)))
-        };
-        page.labeled(
-            "pgctl_drill_last_reached_timestamp_seconds",
-            "Unix time of the latest commit recovered by the last restore drill, for the newest backup \
+}
+
+fn last_drill(page: &mut MetricsPage, record: &JobRecord) {
+    page.gauge(
+        "pgctl_drill_last_duration_seconds",
+        "Duration of the last restore drill.",
+        count(record.ended.0.saturating_sub(record.began.0) / 1_000),
+    );
+    // `reached` is the time of the latest recovered commit. `which` is `newest` for the repository's latest backup,
+    // and otherwise `older`.
+    let reached_series = |drilled: &DrilledBackup| {
+        let labels = vec![
+            ("repository", drilled.repository.clone()),
+            ("which", drilled.which.clone()),
+        ];
+        Some((labels, count(drilled.reached?.0 / 1_000)))
+    };
+    page.labeled(
+        "pgctl_drill_last_reached_timestamp_seconds",
+        "Unix time of the latest commit recovered by the last restore drill, for the newest backup \
              and an older one.",
-            record.drilled.iter().filter_map(reached_series),
-        );
-    }
+        record.drilled.iter().filter_map(reached_series),
+    );
+}
+
+fn verify_alarm(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let snapshot = context.snapshot;
     // `Alarm` means that the verification completed but found a problem.
     let is_completed_verify = |record: &&JobRecord| {
         record.kind == JobKind::Verify && matches!(record.outcome, JobOutcome::Done | JobOutcome::Alarm)
     };
     let last = snapshot.state.jobs.records.iter().rev().find(is_completed_verify);
-    let archives = snapshot
-        .view
-        .reports
-        .values()
-        .filter_map(|it| it.1.archive.as_ref());
+    let reports = snapshot.view.reports.values();
+    let archives = reports.filter_map(|(_, report)| report.archive.as_ref());
     let newest_listing = archives.max_by_key(|it| (it.missing_segments.is_some(), it.listed_at));
     let has_damage = newest_listing.is_some_and(|it| it.damaged_objects.is_some());
+    let has_alarm = last.is_some_and(|it| it.outcome == JobOutcome::Alarm);
     if last.is_some() || has_damage {
         page.gauge(
             "pgctl_verify_alarm",
             "1 if a repository has damage that could not be repaired.",
-            count(u64::from(
-                has_damage || last.is_some_and(|it| it.outcome == JobOutcome::Alarm),
-            )),
+            from_bool(has_damage || has_alarm),
         );
     }
-    let local_report = snapshot.view.reports.get(&snapshot.node);
-    // The remaining series describe this node's WAL archiving, if it reports any.
-    let Some(report) = local_report.and_then(|(_, report)| report.archive.as_ref()) else {
-        return;
-    };
+}
+
+fn wal_archiving(page: &mut MetricsPage, report: &ArchiveReport) {
     page.gauge(
         "pgctl_archive_ready_files",
         "Number of WAL files waiting to be archived.",

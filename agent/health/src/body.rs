@@ -6,16 +6,18 @@
 //! failed check.
 
 use super::checks::RequestContext;
-use super::{Answer, HealthSnapshot, Outcome, RequestTime, patroni_bodies};
-use agent_core::cluster::{Member, MemberKind};
+use super::{Answer, Evidence, HealthSnapshot, Loss, Outcome, RequestTime, patroni_bodies};
+use agent_core::cluster::{ClusterState, Member, MemberKind};
 use agent_core::ids::NodeId;
 use agent_core::reason::Reason;
 use agent_core::view::{PgObservation, PrimaryView, Server, StandbyView};
 use serde_json::{Map, Value, json};
+use std::time::Duration;
 
 /// The prefixes of the event kinds that concern credentials. These endpoints need no authentication, so they do not
 /// show even the times of such events.
 const PRIVATE_EVENTS: [&str; 3] = ["access-", "invitation-", "passwords-"];
+const MAX_EVENTS: usize = 12;
 
 /// Describes this node. `failed_check` is the check that caused a 503, if any.
 pub(super) fn node(snapshot: &HealthSnapshot, now: RequestTime, failed_check: Option<&Reason>) -> Value {
@@ -83,15 +85,19 @@ fn pgctl_section(context: &RequestContext<'_>) -> Value {
         "node": snapshot.node,
         "epoch": state.epoch,
         "holder": state.holder.map(|node| state.name_of(node)),
-        "lease_left_ms": context.lease_remaining().map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
+        "lease_left_ms": context.lease_remaining().map(millis),
         "gate_open": snapshot.client_gate_open,
         "fencing": snapshot.fencing,
-        "probe_age_ms": context.probe_age().map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
-        "loop_age_ms": u64::try_from(context.loop_age().as_millis()).unwrap_or(u64::MAX),
+        "probe_age_ms": context.probe_age().map(millis),
+        "loop_age_ms": millis(context.loop_age()),
         "sync_mode": state.settings.sync_mode,
         "maintenance": state.maintenance.contains(&snapshot.node),
         "raft_leader": raft_leader.map(|node| state.name_of(node)),
     })
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn describe_server(body: &mut Map<String, Value>, pg: &PgObservation) {
@@ -187,21 +193,12 @@ fn scheduled_restart(snapshot: &HealthSnapshot, node: NodeId) -> Option<Value> {
     Some(json!({ "schedule": patroni_bodies::time(restart.due?) }))
 }
 
-/// Returns the safety assessment, the running procedures and the 12 latest public events. Message texts are omitted
+/// Returns the safety assessment, the running procedures and the latest public events. Message texts are omitted
 /// because they can quote SQL, paths and user names.
 pub(super) fn safety(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
     let state = &snapshot.state;
     let evidence = RequestContext { snapshot, now }.evidence();
     let assessment = super::assess(&evidence);
-    // Each loss is a hypothetical failure, with whether the cluster would survive it.
-    let losses = assessment.losses.iter().map(|loss| {
-        json!({
-            "lost": loss.lost,
-            "survived": loss.outcome == Outcome::Survives,
-            "outcome": loss.outcome.name(),
-            "consequence": loss.consequence,
-        })
-    });
     let problems = assessment.problems.iter();
     let problems =
         problems.map(|it| json!({ "id": it.id, "severity": it.severity.name(), "summary": it.summary }));
@@ -211,22 +208,6 @@ pub(super) fn safety(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
     let procedures = procedures.map(
         |record| json!({ "id": record.id, "kind": record.key.kind.name(), "started_ms": record.started }),
     );
-    let events = state
-        .events
-        .iter()
-        .rev()
-        .filter(|event| !PRIVATE_EVENTS.iter().any(|it| event.kind.starts_with(it)));
-    let silent = state
-        .members
-        .iter()
-        .filter(|(node, _)| evidence.is_silent(**node));
-    let silent = silent.filter_map(|(node, member)| {
-        let (at, _) = snapshot.view.reports.get(node)?;
-        Some((member.name.clone(), json!(now.mono.since(*at).as_secs())))
-    });
-    let events = events
-        .take(12)
-        .map(|event| json!({ "at_ms": event.at, "kind": event.kind }));
     json!({
         "node": snapshot.name,
         "at_ms": snapshot.taken,
@@ -235,15 +216,51 @@ pub(super) fn safety(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
         "warnings": assessment.warnings(),
         "problems": problems.collect::<Vec<_>>(),
         "roles": roles.collect::<Map<_, _>>(),
-        "silent_s": silent.collect::<Map<_, _>>(),
-        "losses": losses.collect::<Vec<_>>(),
+        "silent_s": silent_members(snapshot, now, &evidence),
+        "losses": assessment.losses.iter().map(loss_row).collect::<Vec<_>>(),
         "recoverable": assessment.backups.recoverable(),
         "no_backup": assessment.backups == super::Backups::None,
         "backups_as_of_ms": assessment.backups.as_of(),
         "last_drill_ms": assessment.last_drill,
         "procedures": procedures.collect::<Vec<_>>(),
-        "events": events.collect::<Vec<_>>(),
+        "events": latest_public_events(state),
     })
+}
+
+/// Describes a hypothetical failure, and whether the cluster would survive it.
+fn loss_row(loss: &Loss) -> Value {
+    json!({
+        "lost": loss.lost,
+        "survived": loss.outcome == Outcome::Survives,
+        "outcome": loss.outcome.name(),
+        "consequence": loss.consequence,
+    })
+}
+
+/// Maps the name of each silent member to the seconds since its last report.
+fn silent_members(
+    snapshot: &HealthSnapshot,
+    now: RequestTime,
+    evidence: &Evidence<'_>,
+) -> Map<String, Value> {
+    let mut silent = Map::new();
+    for (node, member) in &snapshot.state.members {
+        if evidence.is_silent(*node)
+            && let Some((at, _)) = snapshot.view.reports.get(node)
+        {
+            silent.insert(member.name.clone(), json!(now.mono.since(*at).as_secs()));
+        }
+    }
+    silent
+}
+
+fn latest_public_events(state: &ClusterState) -> Vec<Value> {
+    let newest_first = state.events.iter().rev();
+    newest_first
+        .filter(|event| !PRIVATE_EVENTS.iter().any(|it| event.kind.starts_with(it)))
+        .take(MAX_EVENTS)
+        .map(|event| json!({ "at_ms": event.at, "kind": event.kind }))
+        .collect()
 }
 
 /// Describes one member for `/cluster`, based on its latest report.
@@ -256,87 +273,90 @@ fn member_row(context: &RequestContext<'_>, node: NodeId, member: &Member) -> Va
     let pg = report
         .filter(|_| is_fresh)
         .and_then(|(_, report)| report.pg.as_ref());
-    let (host, port) = member.postgres.rsplit_once(':').unwrap_or(("", ""));
-    // `k` is the number of standbys that a commit waits for.
-    let in_sync = state
-        .sync_rule()
-        .is_some_and(|rule| rule.k > 0 && rule.members.contains(&node));
-    let role = match (member.kind, state.holder == Some(node)) {
-        (MemberKind::Witness, _) => "witness",
-        (MemberKind::Data, true) => "leader",
-        (MemberKind::Data, false) if in_sync => "quorum_standby",
-        (MemberKind::Data, false) => "replica",
-    };
-    let member_state = match (member.kind, pg) {
-        (MemberKind::Witness, _) if is_fresh => "running",
-        (
-            _,
-            Some(PgObservation {
-                server: Server::Standby(standby),
-                ..
-            }),
-        ) => replication_state(standby),
-        (_, Some(pg)) => patroni_state(&pg.server),
-        (_, None) => "unknown",
+    let member_state = match pg.map(|pg| &pg.server) {
+        _ if member.kind == MemberKind::Witness && is_fresh => "running",
+        Some(Server::Standby(standby)) => replication_state(standby),
+        Some(server) => patroni_state(server),
+        None => "unknown",
     };
     let mut row = Map::new();
     row.insert("name".to_owned(), json!(member.name));
-    row.insert("role".to_owned(), json!(role));
+    row.insert("role".to_owned(), json!(member_role(state, node, member)));
     row.insert("state".to_owned(), json!(member_state));
     row.insert(
         "api_url".to_owned(),
         json!(format!("http://{}/patroni", member.http)),
     );
-    // A witness has no server, so only data nodes get the address, position and upstream.
     if member.kind == MemberKind::Data {
+        let (host, port) = member.postgres.rsplit_once(':').unwrap_or(("", ""));
         row.insert("host".to_owned(), json!(host));
         row.insert("port".to_owned(), json!(port.parse::<u16>().ok()));
-        let position = pg.and_then(PgObservation::position);
-        row.insert(
-            "timeline".to_owned(),
-            json!(position.map(|position| position.timeline)),
-        );
-        if state.holder != Some(node) {
-            let lag = context
-                .reported_primary_lsn()
-                .filter(|_| !context.primary_is_silent())
-                .zip(position)
-                .map(|(primary_lsn, member_position)| primary_lsn.bytes_since(member_position.lsn));
-            row.insert("lag".to_owned(), lag.map_or(json!("unknown"), |lag| json!(lag)));
-        }
-        if let Some(Server::Standby(StandbyView {
-            upstream: Some(upstream),
-            ..
-        })) = pg.map(|pg| &pg.server)
-        {
-            // Translate the standby's upstream address to a member name.
-            let address = Some((upstream.host.as_str(), upstream.port));
-            let source = state
-                .members
-                .keys()
-                .find(|other| state.replication_address(**other) == address);
-            row.insert(
-                "upstream".to_owned(),
-                json!(source.map(|source| state.name_of(*source))),
-            );
-        }
-        if pg.is_some_and(|pg| !pg.pending_restart.is_empty()) {
-            row.insert("pending_restart".to_owned(), json!(true));
-        }
-        row.extend(
-            scheduled_restart(context.snapshot, node)
-                .map(|restart| ("scheduled_restart".to_owned(), restart)),
-        );
+        describe_member_server(&mut row, context, node, pg);
     }
     let tags = state.tags_of(node);
     if !tags.is_empty() {
         row.insert("tags".to_owned(), json!(tags));
     }
-    row.insert(
-        "report_age_ms".to_owned(),
-        json!(age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))),
-    );
+    row.insert("report_age_ms".to_owned(), json!(age.map(millis)));
     Value::Object(row)
+}
+
+fn member_role(state: &ClusterState, node: NodeId, member: &Member) -> &'static str {
+    // `k` is the number of standbys that a commit waits for.
+    let in_sync = state
+        .sync_rule()
+        .is_some_and(|rule| rule.k > 0 && rule.members.contains(&node));
+    match member.kind {
+        MemberKind::Witness => "witness",
+        MemberKind::Data if state.holder == Some(node) => "leader",
+        MemberKind::Data if in_sync => "quorum_standby",
+        MemberKind::Data => "replica",
+    }
+}
+
+fn describe_member_server(
+    row: &mut Map<String, Value>,
+    context: &RequestContext<'_>,
+    node: NodeId,
+    pg: Option<&PgObservation>,
+) {
+    let state = &context.snapshot.state;
+    let timeline = pg.and_then(PgObservation::position).map(|it| it.timeline);
+    row.insert("timeline".to_owned(), json!(timeline));
+    if state.holder != Some(node) {
+        let lag = pg.and_then(|pg| lag_bytes(context, pg));
+        row.insert("lag".to_owned(), lag.map_or(json!("unknown"), |lag| json!(lag)));
+    }
+    if let Some(Server::Standby(standby)) = pg.map(|pg| &pg.server)
+        && let Some(upstream) = &standby.upstream
+    {
+        let source = member_name_at(state, &upstream.host, upstream.port);
+        row.insert("upstream".to_owned(), json!(source));
+    }
+    if pg.is_some_and(|pg| !pg.pending_restart.is_empty()) {
+        row.insert("pending_restart".to_owned(), json!(true));
+    }
+    if let Some(restart) = scheduled_restart(context.snapshot, node) {
+        row.insert("scheduled_restart".to_owned(), restart);
+    }
+}
+
+fn lag_bytes(context: &RequestContext<'_>, standby: &PgObservation) -> Option<u64> {
+    if context.primary_is_silent() {
+        return None;
+    }
+    Some(
+        context
+            .reported_primary_lsn()?
+            .bytes_since(standby.position()?.lsn),
+    )
+}
+
+/// Returns the name of the member with this replication address.
+fn member_name_at(state: &ClusterState, host: &str, port: u16) -> Option<String> {
+    let mut nodes = state.members.keys().copied();
+    let node = nodes.find(|node| state.replication_address(*node) == Some((host, port)))?;
+    Some(state.name_of(node))
 }
 
 /// Lists the epochs, oldest first. `granted_at` is when the node was chosen as the primary, and `opened_at` is when it

@@ -12,9 +12,9 @@ use super::checks::RequestContext;
 use super::prometheus::{MetricsPage, count, from_bool, seconds};
 use super::{HealthSnapshot, RequestTime, archive_metrics, assessment_metrics};
 use agent_core::catalog::node_problems;
-use agent_core::cluster::Cause;
+use agent_core::cluster::{Cause, ClusterState};
 use agent_core::probe_results::{Disk, ProbeResults, ProbeStatus};
-use agent_core::view::{Server, StandbyConnection, StandbyView};
+use agent_core::view::{NodeReport, PrimaryView, Server, StandbyConnection, StandbyView};
 
 /// Renders all series of this node.
 pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
@@ -25,6 +25,8 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
     server(&mut page, &context);
     archive_metrics::archive(&mut page, &context);
     cluster(&mut page, &context);
+    epochs(&mut page, &snapshot.state);
+    members(&mut page, &context);
     assessment_metrics::cluster(&mut page, &context);
     assessment_metrics::comparisons(&mut page, &context);
     assessment_metrics::logical_slots(&mut page, &context);
@@ -85,23 +87,21 @@ fn agent(page: &mut MetricsPage, context: &RequestContext<'_>) {
             from_bool(accepts_unauthenticated),
         );
     }
-    // Only a node that reports on a PostgreSQL server has health checks.
     if let Some((_, report)) = local_report.filter(|(_, report)| report.pg.is_some()) {
-        let fails = |id: &str| {
-            report
-                .explain
-                .iter()
-                // `explain` lists the checks that the node evaluated, and `open` means that a check passed.
-                .any(|reason| reason.id == id && !reason.open)
-        };
-        page.labeled(
-            "pgctl_check_failing",
-            "1 if a health check of this node fails; `pgctl explain` shows the cause.",
-            node_problems().map(|it| (vec![("check", it.id.to_owned())], from_bool(fails(it.id)))),
-        );
+        failing_checks(page, report);
     }
     let is_leader = snapshot.raft_leader == Some(snapshot.node);
     page.gauge("pgctl_raft_leader", "1 on the Raft leader.", from_bool(is_leader));
+}
+
+fn failing_checks(page: &mut MetricsPage, report: &NodeReport) {
+    let blocked = || report.explain.iter().filter(|reason| !reason.open);
+    let fails = |id: &str| blocked().any(|reason| reason.id == id);
+    page.labeled(
+        "pgctl_check_failing",
+        "1 if a health check of this node fails; `pgctl explain` shows the cause.",
+        node_problems().map(|it| (vec![("check", it.id.to_owned())], from_bool(fails(it.id)))),
+    );
 }
 
 /// Adds a series for each unfinished procedure, which is a long operation that the agents execute in steps.
@@ -122,9 +122,7 @@ fn procedures(page: &mut MetricsPage, context: &RequestContext<'_>) {
     );
 }
 
-pub(crate) fn upgrade_health(
-    state: &agent_core::cluster::ClusterState,
-) -> Option<&agent_core::cluster::UpgradeHealth> {
+pub(crate) fn upgrade_health(state: &ClusterState) -> Option<&agent_core::cluster::UpgradeHealth> {
     // The old cluster has the record `upgrade`, and the new cluster has `predecessor`.
     match &state.upgrade {
         Some(upgrade) => upgrade.current_health(),
@@ -219,87 +217,12 @@ fn server(page: &mut MetricsPage, context: &RequestContext<'_>) {
             "Number of settings pending a restart.",
             count(pending_restarts),
         );
-    }
-    if let Some(probe) = &context.snapshot.probe {
         probe_metrics(page, &probe.pg.probes);
+        disk_metrics(page, &probe.pg.probes);
     }
     match server_state {
-        // A primary reports its WAL position and the lag of each connected standby.
-        Some(Server::Primary(view)) => {
-            page.gauge(
-                "pgctl_postgres_timeline",
-                "The current timeline.",
-                f64::from(view.position.timeline.0),
-            );
-            page.gauge(
-                "pgctl_postgres_wal_bytes",
-                "End of the durable WAL.",
-                count(view.position.lsn.0),
-            );
-            let state = &context.snapshot.state;
-            let name = |standby: &StandbyConnection| {
-                // Label by member name, because a standby's `application_name` changes with each epoch.
-                let member = state.members.iter().find(|(id, _)| {
-                    state
-                        .parse_application_name(**id, &standby.application_name)
-                        .is_some()
-                });
-                let name = member.map_or(&standby.application_name, |(_, member)| &member.name);
-                vec![("standby", name.clone())]
-            };
-            let end = view.position.lsn;
-            page.labeled(
-                "pgctl_replication_flush_lag_bytes",
-                "WAL that a connected standby has not flushed to disk.",
-                view.standbys
-                    .iter()
-                    .map(|standby| (name(standby), count(end.bytes_since(standby.flush)))),
-            );
-            page.labeled(
-                "pgctl_replication_replay_lag_bytes",
-                "WAL that a connected standby has not replayed.",
-                view.standbys
-                    .iter()
-                    .map(|standby| (name(standby), count(end.bytes_since(standby.replay)))),
-            );
-        }
-        Some(Server::Standby(view)) => {
-            page.gauge(
-                "pgctl_postgres_timeline",
-                "The current timeline.",
-                f64::from(view.position.timeline.0),
-            );
-            page.gauge(
-                "pgctl_postgres_wal_bytes",
-                "End of the durable WAL.",
-                count(view.position.lsn.0),
-            );
-            page.gauge(
-                "pgctl_postgres_replayed_wal_bytes",
-                "End of the replayed WAL.",
-                count(view.replay.0),
-            );
-            let streams = view.receiver.as_ref().is_some_and(|receiver| receiver.streaming);
-            page.gauge(
-                "pgctl_postgres_streaming",
-                "1 if the standby is streaming.",
-                from_bool(streams),
-            );
-            page.gauge(
-                "pgctl_postgres_replay_paused",
-                "1 if replay is paused.",
-                from_bool(view.replay_paused),
-            );
-            let is_known = view.receiver.is_some() || !context.primary_is_silent();
-            if let Some(end) = context.primary_lsn(view).filter(|_| is_known) {
-                let lag = end.bytes_since(view.replay);
-                page.gauge(
-                    "pgctl_postgres_replay_lag_bytes",
-                    "WAL of the primary that this standby has not replayed.",
-                    count(lag),
-                );
-            }
-        }
+        Some(Server::Primary(view)) => primary_server(page, &context.snapshot.state, view),
+        Some(Server::Standby(view)) => standby_server(page, context, view),
         Some(
             Server::NoData
             | Server::Unusable { .. }
@@ -312,25 +235,100 @@ fn server(page: &mut MetricsPage, context: &RequestContext<'_>) {
     }
 }
 
-/// Adds the series that the health probes measure: responsiveness, connections, crashes and disks.
-fn probe_metrics(page: &mut MetricsPage, probe_metrics: &ProbeResults) {
-    #[expect(
-        clippy::cast_precision_loss,
-        reason = "a silence of 2^53 ms is longer than any clock runs"
-    )]
-    let silence = |status: &ProbeStatus| status.silent_ms as f64 / 1000.0;
+fn primary_server(page: &mut MetricsPage, state: &ClusterState, view: &PrimaryView) {
+    page.gauge(
+        "pgctl_postgres_timeline",
+        "The current timeline.",
+        f64::from(view.position.timeline.0),
+    );
+    page.gauge(
+        "pgctl_postgres_wal_bytes",
+        "End of the durable WAL.",
+        count(view.position.lsn.0),
+    );
+    let name = |standby: &StandbyConnection| vec![("standby", standby_name(state, standby))];
+    let end = view.position.lsn;
+    page.labeled(
+        "pgctl_replication_flush_lag_bytes",
+        "WAL that a connected standby has not flushed to disk.",
+        view.standbys
+            .iter()
+            .map(|standby| (name(standby), count(end.bytes_since(standby.flush)))),
+    );
+    page.labeled(
+        "pgctl_replication_replay_lag_bytes",
+        "WAL that a connected standby has not replayed.",
+        view.standbys
+            .iter()
+            .map(|standby| (name(standby), count(end.bytes_since(standby.replay)))),
+    );
+}
+
+/// Prefers the member name, because a standby's `application_name` changes with each epoch.
+fn standby_name(state: &ClusterState, standby: &StandbyConnection) -> String {
+    for (node, member) in &state.members {
+        if state
+            .parse_application_name(*node, &standby.application_name)
+            .is_some()
+        {
+            return member.name.clone();
+        }
+    }
+    standby.application_name.clone()
+}
+
+fn standby_server(page: &mut MetricsPage, context: &RequestContext<'_>, view: &StandbyView) {
+    page.gauge(
+        "pgctl_postgres_timeline",
+        "The current timeline.",
+        f64::from(view.position.timeline.0),
+    );
+    page.gauge(
+        "pgctl_postgres_wal_bytes",
+        "End of the durable WAL.",
+        count(view.position.lsn.0),
+    );
+    page.gauge(
+        "pgctl_postgres_replayed_wal_bytes",
+        "End of the replayed WAL.",
+        count(view.replay.0),
+    );
+    let streams = view.receiver.as_ref().is_some_and(|receiver| receiver.streaming);
+    page.gauge(
+        "pgctl_postgres_streaming",
+        "1 if the standby is streaming.",
+        from_bool(streams),
+    );
+    page.gauge(
+        "pgctl_postgres_replay_paused",
+        "1 if replay is paused.",
+        from_bool(view.replay_paused),
+    );
+    let is_known = view.receiver.is_some() || !context.primary_is_silent();
+    if let Some(end) = context.primary_lsn(view).filter(|_| is_known) {
+        let lag = end.bytes_since(view.replay);
+        page.gauge(
+            "pgctl_postgres_replay_lag_bytes",
+            "WAL of the primary that this standby has not replayed.",
+            count(lag),
+        );
+    }
+}
+
+/// Adds the series that the health probes measure: responsiveness, connections and crashes.
+fn probe_metrics(page: &mut MetricsPage, results: &ProbeResults) {
     // `kept` probes over a persistent connection, `fresh` opens a new connection, and `commit` tests a write.
     let probes = [
-        ("kept", &probe_metrics.kept),
-        ("fresh", &probe_metrics.fresh),
-        ("commit", &probe_metrics.commit),
+        ("kept", &results.kept),
+        ("fresh", &results.fresh),
+        ("commit", &results.commit),
     ];
     page.labeled(
         "pgctl_probe_silent_seconds",
         "Time that a health probe has been without a response; 0 if the last probe succeeded.",
-        probes.map(|(name, status)| (vec![("probe", name.to_owned())], silence(status))),
+        probes.map(|(name, status)| (vec![("probe", name.to_owned())], silent_seconds(status))),
     );
-    if let Some(connections) = probe_metrics.connections {
+    if let Some(connections) = results.connections {
         page.gauge(
             "pgctl_postgres_connections_used",
             "Number of client connections.",
@@ -345,19 +343,22 @@ fn probe_metrics(page: &mut MetricsPage, probe_metrics: &ProbeResults) {
     page.gauge(
         "pgctl_postgres_crashes",
         "Number of times PostgreSQL exited shortly after startup in the last two minutes.",
-        f64::from(probe_metrics.crashes),
+        f64::from(results.crashes),
     );
+}
+
+fn disk_metrics(page: &mut MetricsPage, results: &ProbeResults) {
     let volume = |disk: &Disk| {
         vec![
             ("volume", disk.purpose().replace(' ', "-")),
             ("path", disk.path.clone()),
         ]
     };
-    let disks = || probe_metrics.disks.iter();
+    let disks = || results.disks.iter();
     page.labeled(
         "pgctl_disk_write_silent_seconds",
         "Time that a disk write probe has been pending; 0 if the last write completed.",
-        disks().map(|disk| (volume(disk), silence(&disk.write_probe))),
+        disks().map(|disk| (volume(disk), silent_seconds(&disk.write_probe))),
     );
     page.labeled(
         "pgctl_disk_free_bytes",
@@ -376,7 +377,11 @@ fn probe_metrics(page: &mut MetricsPage, probe_metrics: &ProbeResults) {
     );
 }
 
-/// Adds the series about the cluster as this node sees it: its mode, synchronous replication, epochs and members.
+fn silent_seconds(status: &ProbeStatus) -> f64 {
+    count(status.silent_ms) / 1000.0
+}
+
+/// Adds the series about the cluster as this node sees it: its mode and synchronous replication.
 fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
     let state = &context.snapshot.state;
     page.gauge(
@@ -419,9 +424,11 @@ fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
             f64::from(rule.k),
         );
     }
-    // `state.history` has one record for each recent epoch. Count the records by the cause of the epoch. With `Renewal`
-    // and `PledgeRepair`, the same node stays primary: after its server failed or it returned, and because a voter had
-    // already committed to the new epoch, respectively.
+}
+
+fn epochs(page: &mut MetricsPage, state: &ClusterState) {
+    // With `Renewal` and `PledgeRepair`, the same node stays primary: after its server failed or it returned, and
+    // because a voter had already committed to the new epoch, respectively.
     let causes = [
         (Cause::Creation, "creation"),
         (Cause::Adoption, "adoption"),
@@ -450,17 +457,16 @@ fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
         epochs_by_cause,
     );
     if let Some(last) = state.history.back() {
-        #[expect(
-            clippy::cast_precision_loss,
-            reason = "milliseconds since 1970 fit into 53 bits"
-        )]
-        let at = last.granted_at.0 as f64 / 1000.0;
         page.gauge(
             "pgctl_last_epoch_timestamp_seconds",
             "Unix time at which the latest epoch was granted.",
-            at,
+            count(last.granted_at.0) / 1000.0,
         );
     }
+}
+
+fn members(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let state = &context.snapshot.state;
     page.labeled(
         "pgctl_member_up",
         "1 if the member has reported recently.",

@@ -1,8 +1,8 @@
 //! Decides whether the cluster accepts writes right now.
 //!
 //! It does if the lease is valid, the lease holder's server is seen to serve as a primary, the other voters can use it,
-//! and enough standbys can confirm its commits. Each function returns the first of these that is missing: as a critical problem if there is
-//! evidence against it, and as an unknown one otherwise.
+//! and enough standbys can confirm its commits. Each function returns the first of these that is missing: as a critical
+//! problem if there is evidence against it, and as an unknown one otherwise.
 
 use super::evidence::{REPORT_DELAY, describe_server};
 use super::{Answer, Evidence, Problem, Severity, service};
@@ -75,6 +75,23 @@ fn accepts_writes(evidence: &Evidence<'_>) -> Available {
     let holder = state
         .holder
         .ok_or_else(|| outage("the cluster has no primary yet"))?;
+    no_procedure_blocks_writes(evidence)?;
+    let own_view = lease(evidence, holder).and_then(|()| serves(evidence, holder));
+    let is_known_outage = matches!(&own_view, Err(problem) if problem.severity == Severity::Critical);
+    if !is_known_outage {
+        service::check(evidence, holder)?;
+    }
+    commits_are_confirmed(evidence, own_view?)?;
+    // Standbys that stream can still be slow to flush, or to replay for `remote_apply`.
+    if evidence.pg(holder).is_some_and(|pg| pg.probes.commit_is_stuck) {
+        let remedy = "Check the disks of the standbys. With \"remote_apply\", end the queries that block their replay.";
+        return Err(outage("commits are waiting for a synchronous standby").with_remedy(remedy));
+    }
+    Ok(())
+}
+
+fn no_procedure_blocks_writes(evidence: &Evidence<'_>) -> Available {
+    let state = evidence.state;
     if state.restores.running.is_some() {
         let remedy = "Run \"pgctl restore --status\", which shows how to finish or abort it.";
         return Err(outage("an in-place restore is in progress").with_remedy(remedy));
@@ -85,19 +102,6 @@ fn accepts_writes(evidence: &Evidence<'_>) -> Available {
     let switchover = state.switchover.as_ref().filter(|it| it.epoch == state.epoch);
     if switchover.is_some_and(|it| it.phase == SwitchoverPhase::Stopping) {
         return Err(outage("a switchover is in progress"));
-    }
-    let own_view = lease(evidence, holder).and_then(|()| serves(evidence, holder));
-    if !own_view
-        .as_ref()
-        .is_err_and(|problem| problem.severity == Severity::Critical)
-    {
-        service::check(evidence, holder)?;
-    }
-    commits_are_confirmed(evidence, own_view?)?;
-    // Standbys that stream can still be slow to flush, or to replay for `remote_apply`.
-    if evidence.pg(holder).is_some_and(|pg| pg.probes.commit_is_stuck) {
-        let remedy = "Check the disks of the standbys. With \"remote_apply\", end the queries that block their replay.";
-        return Err(outage("commits are waiting for a synchronous standby").with_remedy(remedy));
     }
     Ok(())
 }
@@ -216,23 +220,11 @@ fn commits_are_confirmed(evidence: &Evidence<'_>, primary: Option<&PrimaryView>)
     let Some(rule) = state.sync_rule() else {
         return Err(unknown("the primary has no synchronous rule"));
     };
-    let connections = primary.map_or(&[][..], |primary| &primary.standbys);
-    let connected = state.members_streaming(connections);
-    // A connection outlives a standby that has lost power, so it counts only if no WAL awaits its confirmation.
-    let mut caught_up = connections.to_vec();
-    caught_up.retain(|it| primary.is_some_and(|primary| it.flush >= primary.position.lsn));
-    let caught_up = state.members_streaming(&caught_up);
-    let confirms = |node: &NodeId| match evidence.streams(*node) {
-        _ if caught_up.contains(node) => Answer::Yes,
-        Answer::No if connected.contains(node) => Answer::Unknown,
-        answer => answer,
-    };
-    let count = |answer: Answer| {
-        rule.members
-            .iter()
-            .filter(|node| confirms(node) == answer)
-            .count()
-    };
+    let members = rule.members.iter();
+    let answers: Vec<Answer> = members
+        .map(|node| confirms_commits(evidence, primary, *node))
+        .collect();
+    let count = |answer: Answer| answers.iter().filter(|it| **it == answer).count();
     let needed = rule.k as usize;
     if count(Answer::Yes) >= needed {
         Ok(())
@@ -245,6 +237,25 @@ fn commits_are_confirmed(evidence: &Evidence<'_>, primary: Option<&PrimaryView>)
             evidence,
             outage("commits are waiting for a synchronous standby"),
         ))
+    }
+}
+
+fn confirms_commits(evidence: &Evidence<'_>, primary: Option<&PrimaryView>, standby: NodeId) -> Answer {
+    let streams = evidence.streams(standby);
+    let Some(primary) = primary else {
+        return streams;
+    };
+    let state = evidence.state;
+    // A connection outlives a standby that has lost power, so it counts only if no WAL awaits its confirmation.
+    let mut caught_up = primary.standbys.clone();
+    caught_up.retain(|connection| connection.flush >= primary.position.lsn);
+    if state.members_streaming(&caught_up).contains(&standby) {
+        return Answer::Yes;
+    }
+    let is_connected = state.members_streaming(&primary.standbys).contains(&standby);
+    match streams {
+        Answer::No if is_connected => Answer::Unknown,
+        answer => answer,
     }
 }
 
@@ -286,23 +297,45 @@ pub(super) fn standby_remedy(evidence: &Evidence<'_>) -> String {
     let standbys = state
         .data_members()
         .filter(|(node, _)| state.holder != Some(*node));
-    let remedies = standbys.filter_map(|(node, member)| {
-        let name = &member.name;
-        Some(match evidence.streams(node) {
-            _ if state.fenced.contains_key(&node) => (1, format!("Run \"pgctl unfence {name}\".")),
-            Answer::No => (0, format!("Bring back {name}.")),
-            _ if state.maintenance.contains(&node) => {
-                (2, format!("Run \"pgctl member maintenance {name} off\"."))
-            }
-            _ if state.delay_ms(node) > 0 => return None,
-            _ if !state.may_be_synchronous(node) => {
-                (3, format!("Run \"pgctl member tag {name} nosync=false\"."))
-            }
-            _ if state.sync_rule().is_some_and(|rule| rule.members.contains(&node)) => return None,
-            _ => (4, format!("Wait until {name} has caught up.")),
-        })
-    });
-    remedies
-        .min()
-        .map_or_else(|| "Add a standby.".to_owned(), |(_, remedy)| remedy)
+    let remedies = standbys.filter_map(|(node, member)| remedy_for(evidence, node, &member.name));
+    match remedies.min() {
+        Some((_, remedy)) => remedy,
+        None => "Add a standby.".to_owned(),
+    }
+}
+
+/// Why a standby does not confirm commits. The remedy of an earlier variant is preferred.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Obstacle {
+    NotStreaming,
+    Fenced,
+    Maintenance,
+    NosyncTag,
+    CatchingUp,
+}
+
+/// Returns `None` for a standby that is delayed on purpose, or that is already synchronous.
+fn remedy_for(evidence: &Evidence<'_>, node: NodeId, name: &str) -> Option<(Obstacle, String)> {
+    let state = evidence.state;
+    if state.fenced.contains_key(&node) {
+        return Some((Obstacle::Fenced, format!("Run \"pgctl unfence {name}\".")));
+    }
+    if evidence.streams(node) == Answer::No {
+        return Some((Obstacle::NotStreaming, format!("Bring back {name}.")));
+    }
+    if state.maintenance.contains(&node) {
+        let remedy = format!("Run \"pgctl member maintenance {name} off\".");
+        return Some((Obstacle::Maintenance, remedy));
+    }
+    if state.delay_ms(node) > 0 {
+        return None;
+    }
+    if !state.may_be_synchronous(node) {
+        let remedy = format!("Run \"pgctl member tag {name} nosync=false\".");
+        return Some((Obstacle::NosyncTag, remedy));
+    }
+    if state.sync_rule().is_some_and(|rule| rule.members.contains(&node)) {
+        return None;
+    }
+    Some((Obstacle::CatchingUp, format!("Wait until {name} has caught up.")))
 }

@@ -41,10 +41,15 @@ impl Backups {
     }
 }
 
+/// Only a listing of the repositories counts the missing segments.
+fn has_listing(archive: &ArchiveReport) -> bool {
+    archive.missing_segments.is_some()
+}
+
 /// Returns the primary's report, once it has listed the repositories.
 fn listed<'a>(evidence: &Evidence<'a>) -> Option<&'a ArchiveReport> {
     let archive = evidence.holder_report()?.archive.as_ref();
-    archive.filter(|archive| archive.missing_segments.is_some())
+    archive.filter(|archive| has_listing(archive))
 }
 
 /// Returns the newest listing of any node, if it is recent and the primary has not finished or failed one of its own.
@@ -55,7 +60,7 @@ fn inherited<'a>(evidence: &Evidence<'a>) -> Option<&'a ArchiveReport> {
         Some((report_age.as_secs() + archive.listing_age_s?, archive))
     });
     let (age_s, newest) = listings.min_by_key(|(age_s, _)| *age_s)?;
-    (own.missing_segments.is_none() && !own.search_failed && age_s < INHERITED_LISTING_S).then_some(newest)
+    (!has_listing(own) && !own.search_failed && age_s < INHERITED_LISTING_S).then_some(newest)
 }
 
 pub(super) fn known(evidence: &Evidence<'_>) -> Backups {
@@ -66,35 +71,21 @@ pub(super) fn known(evidence: &Evidence<'_>) -> Backups {
             .map_or(Backups::None, Backups::Current);
     }
     let reports = evidence.reports.values();
-    let archives = Vec::from_iter(reports.filter_map(|(_, report)| report.archive.as_ref()));
-    let latest = archives.iter().max_by_key(|archive| archive.listed_at);
-    match latest.map(|it| it.recoverable.clone().zip(it.listed_at)) {
-        Some(Some((period, at))) => Backups::Outdated(period, at),
-        None if evidence.state.repositories.is_empty() => Backups::None,
+    let archives = reports.filter_map(|(_, report)| report.archive.as_ref());
+    let Some(latest) = archives.max_by_key(|archive| archive.listed_at) else {
+        return match evidence.state.repositories.is_empty() {
+            true => Backups::None,
+            false => Backups::Unknown,
+        };
+    };
+    match (&latest.recoverable, latest.listed_at) {
+        (Some(period), Some(at)) => Backups::Outdated(period.clone(), at),
         _ => Backups::Unknown,
     }
 }
 
 pub(super) fn problems(evidence: &Evidence<'_>) -> Vec<Problem> {
-    let state = evidence.state;
-    let mut problems = Vec::new();
-    let primary = evidence.holder_report().filter(|_| !state.is_standby_cluster());
-    if let Some(archive) = primary.and_then(|report| report.archive.as_ref()) {
-        // The last listing's problems remain while the next one fails.
-        let inherited = inherited(evidence);
-        let listing = inherited.unwrap_or(archive);
-        if listing.missing_segments.is_some() || listing.listed_at.is_some() {
-            problems = of_repositories(evidence, listing);
-        }
-        if inherited.is_none() && archive.missing_segments.is_none() && archive.repository_errors.is_empty() {
-            problems.push(Problem::new(problem::BACKUPS_UNKNOWN).with_severity(Severity::Unknown));
-        }
-        problems.extend(
-            archive
-                .withholds_secrets
-                .then(|| Problem::new(problem::REPOSITORY_KEY_OUTDATED)),
-        );
-    }
+    let mut problems = of_primary_report(evidence);
     for (kind, entry) in [
         (JobKind::Backup, problem::BACKUP_FAILED),
         (JobKind::Dump, problem::DUMP_FAILED),
@@ -102,18 +93,49 @@ pub(super) fn problems(evidence: &Evidence<'_>) -> Vec<Problem> {
         (JobKind::Drill, problem::DRILL_FAILED),
         (JobKind::Verify, problem::VERIFICATION_FAILED),
     ] {
-        // A skipped run says nothing about an earlier failure. Without a schedule, no later run could clear it.
-        let mut records = state.jobs.records.iter();
-        let last = records.rfind(|it| it.kind == kind && it.outcome != JobOutcome::Skipped);
-        let is_repeated = kind == JobKind::Backup || !kind.schedule(&state.settings).is_empty();
-        let failed = last
-            .filter(|it| it.outcome == JobOutcome::Alarm || (it.outcome != JobOutcome::Done && is_repeated));
-        let known_damage = known_damage(evidence).filter(|_| kind == JobKind::Verify);
-        let cause = failed.map(|it| &it.text).or(known_damage);
+        let mut cause = last_failure(evidence, kind);
+        if kind == JobKind::Verify {
+            cause = cause.or(known_damage(evidence));
+        }
         problems.extend(cause.map(|cause| Problem::new(entry).with_cause(cause)));
     }
     problems.extend(differing_data(evidence));
     problems
+}
+
+fn of_primary_report(evidence: &Evidence<'_>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let primary = evidence
+        .holder_report()
+        .filter(|_| !evidence.state.is_standby_cluster());
+    let Some(archive) = primary.and_then(|report| report.archive.as_ref()) else {
+        return problems;
+    };
+    let inherited = inherited(evidence);
+    let listing = inherited.unwrap_or(archive);
+    // The last listing's problems remain while the next one fails.
+    if has_listing(listing) || listing.listed_at.is_some() {
+        problems.extend(of_repositories(evidence, listing));
+    }
+    if inherited.is_none() && !has_listing(archive) && archive.repository_errors.is_empty() {
+        problems.push(Problem::new(problem::BACKUPS_UNKNOWN).with_severity(Severity::Unknown));
+    }
+    if archive.withholds_secrets {
+        problems.push(Problem::new(problem::REPOSITORY_KEY_OUTDATED));
+    }
+    problems
+}
+
+/// Returns the message of the last job of this kind, if its outcome is a problem.
+fn last_failure<'a>(evidence: &Evidence<'a>, kind: JobKind) -> Option<&'a String> {
+    let state = evidence.state;
+    // A skipped run says nothing about an earlier failure.
+    let mut records = state.jobs.records.iter();
+    let last = records.rfind(|it| it.kind == kind && it.outcome != JobOutcome::Skipped)?;
+    // Without a schedule, no later run could clear a failure.
+    let is_repeated = kind == JobKind::Backup || !kind.schedule(&state.settings).is_empty();
+    let is_problem = last.outcome == JobOutcome::Alarm || (last.outcome != JobOutcome::Done && is_repeated);
+    is_problem.then_some(&last.text)
 }
 
 fn known_damage<'a>(evidence: &Evidence<'a>) -> Option<&'a String> {
@@ -122,14 +144,13 @@ fn known_damage<'a>(evidence: &Evidence<'a>) -> Option<&'a String> {
 }
 
 fn of_repositories(evidence: &Evidence<'_>, archive: &ArchiveReport) -> Vec<Problem> {
-    let found = [
-        (
-            archive.missing_segments > Some(0) || archive.had_gaps,
-            problem::ARCHIVE_GAPS,
-        ),
-        (is_overdue(evidence, archive) == Some(true), problem::BACKUP_OLD),
-    ];
-    let mut problems = Vec::from_iter(found.iter().filter(|it| it.0).map(|it| Problem::new(it.1)));
+    let mut problems = Vec::new();
+    if archive.missing_segments > Some(0) || archive.had_gaps {
+        problems.push(Problem::new(problem::ARCHIVE_GAPS));
+    }
+    if is_overdue(evidence, archive) == Some(true) {
+        problems.push(Problem::new(problem::BACKUP_OLD));
+    }
     if archive.recoverable.is_none() {
         problems.push(match &archive.unreadable_backups {
             Some(cause) => Problem::new(problem::NO_BACKUP).with_cause(cause),
@@ -137,25 +158,23 @@ fn of_repositories(evidence: &Evidence<'_>, archive: &ArchiveReport) -> Vec<Prob
         });
     }
     if let Some(cause) = &archive.unreliable_backup {
-        // Without a node, the backup would come from the same standby again.
-        let state = evidence.state;
-        let mut nodes = state
-            .holder
-            .into_iter()
-            .chain(state.data_members().map(|(node, _)| node));
-        let intact = nodes.find(|node| !archive.damaged_nodes.contains_key(&state.name_of(*node)));
-        let remedy = problem::BACKUP_UNRELIABLE.hint(&evidence.names(intact.or(state.holder)));
-        problems.push(
-            Problem::new(problem::BACKUP_UNRELIABLE)
-                .with_cause(cause)
-                .with_remedy(remedy),
-        );
+        let problem = Problem::new(problem::BACKUP_UNRELIABLE).with_cause(cause);
+        problems.push(problem.with_remedy(unreliable_backup_remedy(evidence, archive)));
     }
     for (node, member) in &evidence.state.members {
         let damage = archive.damaged_nodes.get(&member.name);
         problems.extend(damage.map(|it| evidence.problem(*node, problem::DATA_DAMAGED).with_cause(it)));
     }
     problems
+}
+
+/// Names a node with intact data. Without a node, the backup would come from the same standby again.
+fn unreliable_backup_remedy(evidence: &Evidence<'_>, archive: &ArchiveReport) -> String {
+    let state = evidence.state;
+    let data_nodes = state.data_members().map(|(node, _)| node);
+    let mut primary_first = state.holder.into_iter().chain(data_nodes);
+    let intact = primary_first.find(|node| !archive.damaged_nodes.contains_key(&state.name_of(*node)));
+    problem::BACKUP_UNRELIABLE.hint(&evidence.names(intact.or(state.holder)))
 }
 
 /// Returns whether the newest backup is two days old. With a schedule, the next one must also be a day late.

@@ -12,7 +12,7 @@ use agent_core::outage_risks::{ARCHIVER_DELAY, FAILING_ARCHIVER_DELAY};
 use agent_core::readiness::{Check, Readiness};
 use agent_core::reason::Reason;
 use agent_core::shared_config::differences;
-use agent_core::view::{FenceLayerState, NodeReport, Server, WatchdogState};
+use agent_core::view::{ArchiveReport, FenceLayerState, NodeReport, PgObservation, Server, WatchdogState};
 use std::time::Duration;
 
 /// Checks that block during normal operation, or whose condition is reported from other evidence.
@@ -61,6 +61,7 @@ fn of_node(evidence: &Evidence<'_>, report: &NodeReport) -> Vec<Problem> {
         found: Vec::new(),
     };
     node.contact();
+    node.operator_exclusions();
     node.blocked_checks();
     node.takeover_checks();
     node.standby();
@@ -121,40 +122,33 @@ impl NodeProblems<'_> {
         }
     }
 
+    /// Reports a fenced node, and a primary in maintenance.
+    fn operator_exclusions(&mut self) {
+        let (state, node) = (self.evidence.state, self.report.node);
+        if let Some(fence) = state.fenced.get(&node) {
+            self.add(problem::FENCED, &fence.reason);
+        }
+        if state.holder == Some(node) && state.maintenance.contains(&node) {
+            self.add(problem::PRIMARY_IN_MAINTENANCE, "");
+        }
+    }
+
     /// Reports the node's blocked checks, and a standby that is not streaming.
     fn blocked_checks(&mut self) {
         let report = self.report;
-        if let Some(fence) = self.evidence.state.fenced.get(&report.node) {
-            self.add(problem::FENCED, &fence.reason);
-        }
-        let state = self.evidence.state;
-        if state.holder == Some(report.node) && state.maintenance.contains(&report.node) {
-            self.add(problem::PRIMARY_IN_MAINTENANCE, "");
-        }
-        // One slow observation of a loaded server is harmless. The probes show whether it lasts.
-        let answers_probes = report.pg.as_ref().is_some_and(|pg| pg.probes.none_late());
-        let is_harmless =
-            |id: &str| HARMLESS_CHECKS.contains(&id) || (id == check::SERVER_ANSWERS.id && answers_probes);
-        // The agent also lists its failed takeover checks here. Those are reported from their results.
-        let is_takeover_check = |reason: &Reason| {
-            let mut failures = report.readiness.iter().flat_map(Readiness::failures);
-            failures.any(|(_, cause, _)| cause == reason.found)
-        };
         let mut others = Vec::new();
-        for reason in report
-            .explain
-            .iter()
-            .filter(|it| !it.open && !is_harmless(&it.id) && !is_takeover_check(it))
-        {
+        for reason in report.explain.iter().filter(|it| is_problem(report, it)) {
             match catalog::node_problems().find(|entry| entry.id == reason.id) {
                 Some(entry) => self.push(self.problem(entry, &reason.found).with_remedy(&reason.next)),
                 None => others.push(reason),
             }
         }
-        match (self.should_stream() && !self.is_kept_stopped()).then(|| self.evidence.streams(report.node)) {
-            Some(Answer::No) => return self.not_streaming(&others),
-            Some(Answer::Unknown) => self.add_unknown(problem::NOT_OBSERVED, ""),
-            Some(Answer::Yes) | None => {}
+        if self.should_stream() && !self.is_kept_stopped() {
+            match self.evidence.streams(report.node) {
+                Answer::No => return self.not_streaming(&others),
+                Answer::Unknown => self.add_unknown(problem::NOT_OBSERVED, ""),
+                Answer::Yes => {}
+            }
         }
         // The check can be one of a newer agent, which the catalog lacks.
         let name = self.evidence.state.name_of(report.node);
@@ -223,14 +217,7 @@ impl NodeProblems<'_> {
         if standby.replay_paused && evidence.passes(report.node, Check::Replay) != Answer::No {
             self.add(problem::REPLAY_PAUSED, "");
         }
-        // Compare only servers that have applied the same settings, and not during a rolling restart.
-        let settings_version = |report: &NodeReport| report.progress.and_then(|it| it.settings_version);
-        let primary = evidence
-            .holder_report()
-            .filter(|primary| settings_version(primary) == settings_version(report))
-            .and_then(|primary| primary.pg.as_ref())
-            .filter(|primary| matches!(primary.server, Server::Primary(_)));
-        let Some(primary) = primary.filter(|_| evidence.state.restart.is_none()) else {
+        let Some(primary) = comparable_primary(evidence, report) else {
             return;
         };
         let mut pending = pg.pending_restart.clone();
@@ -262,6 +249,20 @@ impl NodeProblems<'_> {
             }
             return;
         };
+        self.repository_access(archive);
+        if let Some(error) = &archive.command_error {
+            self.add(
+                problem::ARCHIVE_COMMAND_FAILS,
+                &format!("{error}; files waiting: {}", archive.ready),
+            );
+        }
+        let is_explained = archive.command_error.is_some() && archive.archiving_error.is_none();
+        if !is_explained {
+            self.archiving_delay(archive);
+        }
+    }
+
+    fn repository_access(&mut self, archive: &ArchiveReport) {
         if archive.lacks_key {
             self.add(problem::REPOSITORY_KEY_MISSING, "");
         } else if !archive.repository_errors.is_empty() {
@@ -272,14 +273,10 @@ impl NodeProblems<'_> {
         } else if let Some(error) = &archive.record_error {
             self.add(problem::CONFIGURATION_NOT_STORED, error);
         }
-        if let Some(error) = &archive.command_error {
-            self.add(
-                problem::ARCHIVE_COMMAND_FAILS,
-                &format!("{error}; files waiting: {}", archive.ready),
-            );
-        }
+    }
+
+    fn archiving_delay(&mut self, archive: &ArchiveReport) {
         let (limit, cause) = match &archive.archiving_error {
-            None if archive.command_error.is_some() => return,
             Some(error) => (FAILING_ARCHIVER_DELAY, error.as_str()),
             None if archive.failed > 0 => (
                 DELAY_AFTER_ERRORS,
@@ -301,6 +298,35 @@ impl NodeProblems<'_> {
     }
 }
 
+/// Returns whether a check in the node's report is blocked, and is neither harmless nor reported elsewhere.
+fn is_problem(report: &NodeReport, reason: &Reason) -> bool {
+    if reason.open || HARMLESS_CHECKS.contains(&reason.id.as_str()) {
+        return false;
+    }
+    // One slow observation of a loaded server is harmless. The probes show whether it lasts.
+    let answers_probes = report.pg.as_ref().is_some_and(|pg| pg.probes.none_late());
+    if reason.id == check::SERVER_ANSWERS.id && answers_probes {
+        return false;
+    }
+    // The agent also lists its failed takeover checks here. Those are reported from their results.
+    let mut takeover_failures = report.readiness.iter().flat_map(Readiness::failures);
+    !takeover_failures.any(|(_, cause, _)| cause == reason.found)
+}
+
+/// Returns the primary's observation if its settings can be compared with those of `standby`: both servers have applied
+/// the same settings, and no rolling restart is in progress.
+fn comparable_primary<'a>(evidence: &Evidence<'a>, standby: &NodeReport) -> Option<&'a PgObservation> {
+    let settings_version = |report: &NodeReport| report.progress.and_then(|it| it.settings_version);
+    let primary = evidence.holder_report()?;
+    if evidence.state.restart.is_some() || settings_version(primary) != settings_version(standby) {
+        return None;
+    }
+    primary
+        .pg
+        .as_ref()
+        .filter(|pg| matches!(pg.server, Server::Primary(_)))
+}
+
 /// Reports the shared keys of `node.toml` in which nodes differ.
 fn differing_configuration(evidence: &Evidence<'_>) -> Vec<Problem> {
     let members = evidence.state.members.keys();
@@ -317,33 +343,26 @@ fn differing_configuration(evidence: &Evidence<'_>) -> Vec<Problem> {
 
 fn differing_checksums(evidence: &Evidence<'_>) -> Vec<Problem> {
     let has_checksums = |node| Some(evidence.pg(node)?.control?.checksums);
-    let on_primary = evidence.state.holder.and_then(has_checksums);
-    let differing = evidence.state.data_members().filter_map(|(node, member)| {
-        let (cause, hint) = match (on_primary?, has_checksums(node)?) {
-            (true, false) => (
-                "it lacks them",
-                format!(
-                    "Enable them with pg_checksums, or run \"pgctl reinit {}\".",
-                    member.name
-                ),
-            ),
-            (false, true) => (
-                "the primary lacks them",
-                format!(
-                    "Run \"pgctl switchover --to {}\", and then enable them on the former primary.",
-                    member.name
-                ),
-            ),
-            _ => return None,
-        };
-        Some(
-            evidence
-                .problem(node, problem::CHECKSUMS_DIFFER)
-                .with_cause(cause)
-                .with_remedy(hint),
-        )
-    });
-    differing.collect()
+    let Some(on_primary) = evidence.state.holder.and_then(has_checksums) else {
+        return Vec::new();
+    };
+    let mut problems = Vec::new();
+    for (node, member) in evidence.state.data_members() {
+        if has_checksums(node).is_none_or(|on_node| on_node == on_primary) {
+            continue;
+        }
+        let name = &member.name;
+        let problem = evidence.problem(node, problem::CHECKSUMS_DIFFER);
+        problems.push(if on_primary {
+            let hint = format!("Enable them with pg_checksums, or run \"pgctl reinit {name}\".");
+            problem.with_cause("it lacks them").with_remedy(hint)
+        } else {
+            let hint =
+                format!("Run \"pgctl switchover --to {name}\", and then enable them on the former primary.");
+            problem.with_cause("the primary lacks them").with_remedy(hint)
+        });
+    }
+    problems
 }
 
 /// Reports that the current majority depends on failing state volumes. Those agents cannot record a change of the
@@ -360,16 +379,17 @@ fn failing_majority(evidence: &Evidence<'_>) -> Option<Problem> {
 /// Reports that failover or synchronous replication is not working as configured.
 fn reduced_protection(evidence: &Evidence<'_>) -> Vec<Problem> {
     let state = evidence.state;
-    let pause = state.pause.iter();
-    let mut problems = Vec::from_iter(pause.map(|it| Problem::new(problem::PAUSED).with_cause(&it.reason)));
+    let mut problems = Vec::new();
+    if let Some(pause) = &state.pause {
+        problems.push(Problem::new(problem::PAUSED).with_cause(&pause.reason));
+    }
     let is_synchronous = state.settings.sync_mode != SyncMode::Async && !state.is_standby_cluster();
     let is_reduced = state
         .sync_rule()
         .is_some_and(|it| it.k < state.required_standbys());
-    problems.extend(
-        (is_synchronous && is_reduced)
-            .then(|| Problem::new(problem::SYNC_DEGRADED).with_remedy(standby_remedy(evidence))),
-    );
+    if is_synchronous && is_reduced {
+        problems.push(Problem::new(problem::SYNC_DEGRADED).with_remedy(standby_remedy(evidence)));
+    }
     problems
 }
 

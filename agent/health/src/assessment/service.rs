@@ -4,7 +4,7 @@ use super::availability::{outage, unknown};
 use super::{Evidence, Problem, Severity};
 use agent_core::catalog::problem;
 use agent_core::ids::NodeId;
-use agent_core::probe_results::ProbeStatus;
+use agent_core::probe_results::ProbeResults;
 use agent_core::service::{Service, ServiceReport, applications_commit, judge, majority_finds, measurements};
 use agent_core::view::NodeReport;
 
@@ -44,88 +44,117 @@ fn describe(evidence: &Evidence<'_>, reports: &[&NodeReport]) -> String {
 pub(super) fn check(evidence: &Evidence<'_>, holder: NodeId) -> Result<(), Problem> {
     let (state, reports) = (evidence.state, reports(evidence));
     let name = state.name_of(holder);
-    let observers = || measurements(state, &reports).map(|(_, service)| service);
     let advice = format!("Check the network, the firewall, the disk and the server log of {name}.");
-    let is_failing = |service: &ServiceReport| {
-        service.probe.silent_ms >= state.settings.service_window_ms() / 3 && service.control_works
-    };
     let problem = if judge(state, &reports) == Service::Unable {
-        let remedy = match observers().find_map(|service| service.obstacle.as_ref()) {
+        let obstacle = measurements(state, &reports).find_map(|(_, service)| service.obstacle.as_ref());
+        let remedy = match obstacle {
             Some(obstacle) => format!("{advice} It is not replaced, because {obstacle}."),
             None => format!("Wait for the failover. {advice}"),
         };
-        outage(format!(
-            "other machines cannot log in and commit on primary {name}"
-        ))
-        .with_remedy(remedy)
-    } else if observers().next().is_some()
-        && observers().all(is_failing)
-        && !applications_commit(state, &reports)
-    {
+        let summary = format!("other machines cannot log in and commit on primary {name}");
+        outage(summary).with_remedy(remedy)
+    } else if all_observers_fail(evidence, &reports) && !applications_commit(state, &reports) {
         // Clients may have another route than the observers.
-        unknown(format!(
-            "no other node can commit on primary {name} at the moment"
-        ))
-        .with_remedy(advice)
+        let summary = format!("no other node can commit on primary {name} at the moment");
+        unknown(summary).with_remedy(advice)
     } else {
         return Ok(());
     };
     Err(problem.with_cause(describe(evidence, &reports)))
 }
 
+fn all_observers_fail(evidence: &Evidence<'_>, reports: &[&NodeReport]) -> bool {
+    let window_ms = evidence.state.settings.service_window_ms();
+    let mut observers = measurements(evidence.state, reports).peekable();
+    observers.peek().is_some()
+        && observers.all(|(_, service)| service.probe.silent_ms >= window_ms / 3 && service.control_works)
+}
+
 /// Returns the problem of a primary that serves, but slowly or only some clients, or that cannot be measured.
 pub(super) fn problem(evidence: &Evidence<'_>) -> Option<Problem> {
-    let (state, reports) = (evidence.state, reports(evidence));
-    let holder = state.holder?;
+    let holder = evidence.state.holder?;
+    slow_primary(evidence, holder).or_else(|| unmeasured_primary(evidence, holder))
+}
+
+fn slow_primary(evidence: &Evidence<'_>, holder: NodeId) -> Option<Problem> {
+    let reports = reports(evidence);
     let probes = evidence.pg(holder).map(|pg| &pg.probes);
-    let disks = probes.iter().flat_map(|probes| &probes.disks);
-    let disk = disks
-        .map(|disk| &disk.write_probe)
-        .max_by_key(|probe| probe.slow_ms);
-    // The first of these that is slow names the likely resource.
-    let local: [(&str, &str, Option<&ProbeStatus>); 3] = [
-        ("its disk", "a write to its disk", disk),
-        (
-            "its WAL writes",
-            "a local commit",
-            probes.map(|probes| &probes.commit),
-        ),
-        (
-            "its CPU, memory or catalog locks",
-            "a local login",
-            probes.map(|probes| &probes.fresh),
-        ),
-    ];
-    let slow = local
-        .iter()
-        .filter_map(|(resource, what, probe)| Some((*resource, *what, probe.as_ref()?.slow_ms?)));
-    let window_ms = state.settings.service_window_ms();
-    let is_slow = |service: &ServiceReport| {
+    let window_ms = evidence.state.settings.service_window_ms();
+    let is_slow_remotely = majority_finds(evidence.state, &reports, |service| {
         service.has_doubts && service.control_works && service.overdue_ms >= window_ms / 5
-    };
-    let is_slow_remotely = majority_finds(state, &reports, is_slow);
+    });
     // A slow volume that neither commits nor logins wait for does not slow the clients.
-    let is_slow_locally =
-        slow.clone().count() > usize::from(disk.is_some_and(|probe| probe.slow_ms.is_some()));
-    if (is_slow_locally || is_slow_remotely) && check(evidence, holder).is_ok() {
-        let is_late = probes.is_some_and(|probes| !probes.none_late());
-        // A local probe that is still running has not shown whether it is slow.
-        let remote = match is_late {
-            true => "the server or its disk",
-            false => "its network or firewall, or its logins",
-        };
-        let resource = slow.clone().next().map_or(remote, |(resource, ..)| resource);
-        let resource = if probes.is_some_and(|it| it.is_cpu_bound) {
-            "its CPU load"
-        } else {
-            resource
-        };
-        let times = slow.map(|(_, what, ms)| format!("{what} took up to {}", seconds(ms)));
-        let cause = Vec::from_iter(times.chain(is_slow_remotely.then(|| describe(evidence, &reports))));
-        let problem = evidence.problem(holder, problem::PRIMARY_IS_SLOW);
-        let problem = problem.followed_by(&format!(", probably because of {resource}"));
-        return Some(problem.with_cause(cause.join("; ")));
+    let is_slow_locally = probes.is_some_and(|it| it.commit.slow_ms.is_some() || it.fresh.slow_ms.is_some());
+    let is_slow = is_slow_locally || is_slow_remotely;
+    if !is_slow || check(evidence, holder).is_err() {
+        return None;
     }
+    let slow = probes.map(slow_probes).unwrap_or_default();
+    let mut causes: Vec<String> = slow.iter().map(SlowProbe::describe).collect();
+    if is_slow_remotely {
+        causes.push(describe(evidence, &reports));
+    }
+    let resource = likely_resource(probes, &slow);
+    let problem = evidence.problem(holder, problem::PRIMARY_IS_SLOW);
+    let problem = problem.followed_by(&format!(", probably because of {resource}"));
+    Some(problem.with_cause(causes.join("; ")))
+}
+
+/// A probe that the primary's own agent has found slow.
+struct SlowProbe {
+    resource: &'static str,
+    operation: &'static str,
+    slow_ms: u64,
+}
+
+impl SlowProbe {
+    fn describe(&self) -> String {
+        format!("{} took up to {}", self.operation, seconds(self.slow_ms))
+    }
+}
+
+/// Lists the slow local probes, beginning with the one that names the likely resource.
+fn slow_probes(probes: &ProbeResults) -> Vec<SlowProbe> {
+    let disk_ms = probes
+        .disks
+        .iter()
+        .filter_map(|disk| disk.write_probe.slow_ms)
+        .max();
+    let disk = disk_ms.map(|slow_ms| SlowProbe {
+        resource: "its disk",
+        operation: "a write to its disk",
+        slow_ms,
+    });
+    let commit = probes.commit.slow_ms.map(|slow_ms| SlowProbe {
+        resource: "its WAL writes",
+        operation: "a local commit",
+        slow_ms,
+    });
+    let login = probes.fresh.slow_ms.map(|slow_ms| SlowProbe {
+        resource: "its CPU, memory or catalog locks",
+        operation: "a local login",
+        slow_ms,
+    });
+    [disk, commit, login].into_iter().flatten().collect()
+}
+
+fn likely_resource(probes: Option<&ProbeResults>, slow: &[SlowProbe]) -> &'static str {
+    if probes.is_some_and(|it| it.is_cpu_bound) {
+        "its CPU load"
+    } else if let Some(first) = slow.first() {
+        first.resource
+    } else if probes.is_some_and(|it| !it.none_late()) {
+        // A local probe that is still running has not shown whether it is slow.
+        "the server or its disk"
+    } else {
+        "its network or firewall, or its logins"
+    }
+}
+
+/// Reports the first observer whose probe is rejected, or has had no response for the whole window.
+fn unmeasured_primary(evidence: &Evidence<'_>, holder: NodeId) -> Option<Problem> {
+    let (state, reports) = (evidence.state, reports(evidence));
+    let window_ms = state.settings.service_window_ms();
     let (observer, error) = measurements(state, &reports).find_map(|(node, service)| {
         let failure = (service.probe.silent_ms >= window_ms).then_some(&service.probe.why);
         Some((node, service.rejection.as_ref().or(failure)?))

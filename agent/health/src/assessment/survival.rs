@@ -115,11 +115,18 @@ impl Remaining<'_> {
         data_nodes.filter(|node| self.nodes.contains(node))
     }
 
+    fn nodes_where(&self, test: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
+        self.nodes.iter().copied().filter(|node| test(*node)).collect()
+    }
+
     fn answering(&self, check: Check, answer: Answer) -> BTreeSet<NodeId> {
-        let nodes = self.nodes.iter().copied();
-        nodes
-            .filter(|node| self.evidence.passes(*node, check) == answer)
-            .collect()
+        self.nodes_where(|node| self.evidence.passes(node, check) == answer)
+    }
+
+    /// Returns the names of the `doubtful` nodes if the others are no majority.
+    fn needed_for_majority(&self, doubtful: BTreeSet<NodeId>) -> Option<String> {
+        let others = &self.nodes - &doubtful;
+        (!self.evidence.state.voters.is_majority(&others)).then(|| self.evidence.names(doubtful))
     }
 
     /// Requires a majority of the voters that can renew a lease, and write their pledges and the Raft log.
@@ -128,24 +135,19 @@ impl Remaining<'_> {
         if !voters.is_majority(&self.nodes) {
             return Some((Outcome::Stops, "no majority remains".to_owned()));
         }
-        let mut cut_off = self.nodes.clone();
-        cut_off.retain(|node| self.evidence.misses_renewals(*node));
-        if !voters.is_majority(&(&self.nodes - &cut_off)) {
-            let names = self.evidence.names(cut_off);
+        let cut_off = self.nodes_where(|node| self.evidence.misses_renewals(node));
+        if let Some(names) = self.needed_for_majority(cut_off) {
             let text =
                 format!("the remaining majority depends on {names}, which lease renewals do not reach");
             return Some((Outcome::AtRisk, text));
         }
         let failing = self.answering(Check::StateVolume, Answer::No);
-        if !voters.is_majority(&(&self.nodes - &failing)) {
-            let names = self.evidence.names(failing);
+        if let Some(names) = self.needed_for_majority(failing) {
             let text = format!("the remaining majority depends on the failing state volume of {names}");
             return Some((Outcome::AtRisk, text));
         }
-        let mut late = self.nodes.clone();
-        late.retain(|node| self.evidence.is_late(*node));
-        if !voters.is_majority(&(&self.nodes - &late)) {
-            let names = self.evidence.names(late);
+        let late = self.nodes_where(|node| self.evidence.is_late(node));
+        if let Some(names) = self.needed_for_majority(late) {
             let text = format!("the remaining majority depends on {names}, whose reports are late");
             return Some((Outcome::Unknown, text));
         }
@@ -171,25 +173,16 @@ impl Remaining<'_> {
                 Some((outcome, why)) => obstacles.push((outcome, format!("{} {why}", state.name_of(node)))),
             }
         }
-        if has_ready_standby {
-            // In asynchronous mode, the most advanced standby is promoted even if another one is in better condition.
-            let rivals = obstacles
-                .into_iter()
-                .filter(|(outcome, _)| *outcome != Outcome::Stops);
-            let (outcome, why) = rivals
-                .max()
-                .filter(|_| state.settings.sync_mode == SyncMode::Async)?;
-            return Some((outcome, format!("any standby may be promoted, and {why}")));
+        if !has_ready_standby {
+            return Some(without_ready_standby(&obstacles));
         }
-        let outcome = obstacles.iter().map(|(outcome, _)| *outcome).min();
-        let reasons: Vec<&str> = obstacles.iter().map(|(_, why)| why.as_str()).collect();
-        let (outcome, text) = match outcome {
-            None => return Some((Outcome::Stops, "no standby remains".to_owned())),
-            Some(Outcome::Stops) => (Outcome::Stops, "no standby can be promoted"),
-            Some(Outcome::AtRisk) => (Outcome::AtRisk, "no standby is ready to take over"),
-            Some(_) => (Outcome::Unknown, "no standby is known to be ready"),
-        };
-        Some((outcome, format!("{text} ({})", reasons.join("; "))))
+        if state.settings.sync_mode != SyncMode::Async {
+            return None;
+        }
+        // In asynchronous mode, the most advanced standby is promoted even if another one is in better condition.
+        obstacles.retain(|(outcome, _)| *outcome != Outcome::Stops);
+        let (outcome, why) = obstacles.into_iter().max()?;
+        Some((outcome, format!("any standby may be promoted, and {why}")))
     }
 
     /// Requires that the remaining data directories together have every acknowledged commit, by the promotion gate's
@@ -254,30 +247,26 @@ impl Remaining<'_> {
         // The primary is judged by its availability.
         let standbys = self.data_nodes().filter(|it| evidence.state.holder != Some(*it));
         for (node, pg) in standbys.filter_map(|node| Some((node, evidence.pg(node)?))) {
-            // libpq does try the next host if a server is down, or does not accept connections yet.
-            let takes_logins = pg.server.answers_queries()
-                || pg.server.phase() == Some(ServerPhase::RefusingAgent)
-                || matches!(pg.server, Server::Unresponsive { .. });
-            let is_unchecked = evidence.passes(node, Check::Clients) == Answer::Unknown;
+            if !takes_logins(&pg.server) {
+                continue;
+            }
             // A client that verifies certificates gives up at an expired one.
             let has_bad_certificate = evidence.passes(node, Check::Tls) == Answer::No;
-            if takes_logins
-                && (has_bad_certificate || pg.probes.connections.is_some_and(|it| it.are_exhausted()))
-            {
+            if has_bad_certificate || pg.probes.connections.is_some_and(|it| it.are_exhausted()) {
                 rejecting.insert(node);
-            } else if takes_logins && is_unchecked {
+            } else if evidence.passes(node, Check::Clients) == Answer::Unknown {
                 unchecked.insert(node);
             }
         }
-        let doubts = [
-            (rejecting, Outcome::AtRisk, "may be rejected"),
-            (unchecked, Outcome::Unknown, "are not known to be accepted"),
-        ];
-        let (nodes, outcome, verb) = doubts.into_iter().find(|(nodes, ..)| !nodes.is_empty())?;
-        Some((
-            outcome,
-            format!("clients that try {} first {verb}", evidence.names(nodes)),
-        ))
+        let (nodes, outcome, verb) = if !rejecting.is_empty() {
+            (rejecting, Outcome::AtRisk, "may be rejected")
+        } else if !unchecked.is_empty() {
+            (unchecked, Outcome::Unknown, "are not known to be accepted")
+        } else {
+            return None;
+        };
+        let text = format!("clients that try {} first {verb}", evidence.names(nodes));
+        Some((outcome, text))
     }
 
     /// Returns whether at least `needed` of the remaining nodes that satisfy `counts` are streaming.
@@ -303,24 +292,30 @@ impl Remaining<'_> {
         (outcome, text.to_owned())
     }
 
+    fn may_confirm_commits(&self, node: NodeId) -> bool {
+        let state = self.evidence.state;
+        if state.holder == Some(node) {
+            return false;
+        }
+        if state.maintenance.contains(&node) {
+            // Strict mode keeps a member that is in maintenance for as long as it has no replacement.
+            return state.settings.sync_mode == SyncMode::Strict
+                && !self.fails_over
+                && state.sync_rule().is_some_and(|rule| rule.members.contains(&node));
+        }
+        match self.fails_over {
+            true => state.confirms_after_promotion(node),
+            false => state.may_be_synchronous(node),
+        }
+    }
+
     /// Predicts how commits are confirmed afterward. With too few standbys, strict mode blocks them, while quorum mode
     /// waits for fewer standbys.
     fn commits(&self) -> Prediction {
         let state = self.evidence.state;
         // In a failover, one of the standbys becomes the primary and no longer confirms commits.
         let needed = state.required_standbys() as usize + usize::from(self.fails_over);
-        // Strict mode keeps a member that is in maintenance for as long as it has no replacement.
-        let is_kept = |node| {
-            state.settings.sync_mode == SyncMode::Strict
-                && !self.fails_over
-                && state.sync_rule().is_some_and(|rule| rule.members.contains(&node))
-        };
-        let enough = self.enough_stream(needed, |node| match self.fails_over {
-            _ if state.holder == Some(node) => false,
-            _ if state.maintenance.contains(&node) => is_kept(node),
-            true => state.confirms_after_promotion(node),
-            false => state.may_be_synchronous(node),
-        });
+        let enough = self.enough_stream(needed, |node| self.may_confirm_commits(node));
         let (outcome, text) = match (state.settings.sync_mode, self.fails_over, enough) {
             (SyncMode::Async, true, _) => (
                 Outcome::Survives,
@@ -349,6 +344,27 @@ impl Remaining<'_> {
     }
 }
 
+/// Predicts a failover in which every standby has an obstacle. The mildest one decides.
+fn without_ready_standby(obstacles: &[Prediction]) -> Prediction {
+    let Some(mildest) = obstacles.iter().map(|(outcome, _)| *outcome).min() else {
+        return (Outcome::Stops, "no standby remains".to_owned());
+    };
+    let (outcome, text) = match mildest {
+        Outcome::Stops => (Outcome::Stops, "no standby can be promoted"),
+        Outcome::AtRisk => (Outcome::AtRisk, "no standby is ready to take over"),
+        Outcome::Unknown | Outcome::Survives => (Outcome::Unknown, "no standby is known to be ready"),
+    };
+    let reasons: Vec<&str> = obstacles.iter().map(|(_, why)| why.as_str()).collect();
+    (outcome, format!("{text} ({})", reasons.join("; ")))
+}
+
+/// libpq tries the next host if a server is down, or does not accept connections yet.
+fn takes_logins(server: &Server) -> bool {
+    server.answers_queries()
+        || server.phase() == Some(ServerPhase::RefusingAgent)
+        || matches!(server, Server::Unresponsive { .. })
+}
+
 /// Returns why `node` is not known to be ready for an automatic promotion. The text follows the node's name.
 fn obstacle(evidence: &Evidence<'_>, node: NodeId) -> Option<(Outcome, &'static str)> {
     let state = evidence.state;
@@ -375,21 +391,22 @@ fn obstacle(evidence: &Evidence<'_>, node: NodeId) -> Option<(Outcome, &'static 
     {
         return Some((Outcome::Stops, "is further behind than max_lag_bytes"));
     }
-    let readiness = report.readiness.as_ref();
     if let Some((check, ..)) = fitness.failed_checks.first() {
         return Some((Outcome::AtRisk, check.problem().summary));
     }
-    let risks = [
-        (streams == Answer::No, "is not streaming"),
-        (evidence.misses_renewals(node), "receives no lease renewals"),
-        (standby.replay_paused, "has paused WAL replay"),
-    ];
-    let risk = risks
-        .into_iter()
-        .find_map(|(applies, why)| applies.then_some(why));
-    if let Some(why) = risk.or(fitness.health_problem) {
+    if streams == Answer::No {
+        return Some((Outcome::AtRisk, "is not streaming"));
+    }
+    if evidence.misses_renewals(node) {
+        return Some((Outcome::AtRisk, "receives no lease renewals"));
+    }
+    if standby.replay_paused {
+        return Some((Outcome::AtRisk, "has paused WAL replay"));
+    }
+    if let Some(why) = fitness.health_problem {
         return Some((Outcome::AtRisk, why));
     }
+    let readiness = report.readiness.as_ref();
     let is_checked = readiness.is_some_and(|readiness| readiness.unknowns().next().is_none());
     (!is_checked).then_some((Outcome::Unknown, "has takeover checks without a result"))
 }
