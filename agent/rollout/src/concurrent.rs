@@ -14,7 +14,7 @@ use super::ledger;
 use super::lock_monitor;
 use super::lock_queue::LockQueue;
 use super::sql::Db;
-use super::step_state::{self, IndexState, index_state};
+use super::step_state::{self, IndexState, Removal, index_state};
 use agent_core::cluster::{RolloutStep, StepClass, StepReport};
 use agent_core::rollout::{SqlErrorClass, classify_sqlstate};
 use agent_ports::SqlError;
@@ -80,7 +80,7 @@ pub(super) async fn execute(
             status.activity = "running";
             status.tries = tries;
         });
-        let (stall_ms, result) = run_monitored(job, &worker, agent, &sql).await;
+        let (result, stall_ms) = run_monitored(job, &worker, agent, &sql).await;
         report.stall_ms = report.stall_ms.max(stall_ms);
         let error = match result {
             // The progress of these classes cannot be detected, so they are done once the statement succeeds.
@@ -164,16 +164,15 @@ async fn remaining_work(worker: &Db, step: &RolloutStep) -> Result<RemainingWork
             invalid_indexes if invalid_indexes.is_empty() => RemainingWork::Run(sql),
             invalid_indexes => RemainingWork::Remove(invalid_indexes),
         },
-        StepClass::Detach { parent, child } => match step_state::detach_pending(worker, parent, child).await?
-        {
-            None => RemainingWork::Nothing("the partition was already detached".to_owned()),
-            // The partition is attached, and its detach has not begun.
-            Some(false) => RemainingWork::Run(sql),
-            // An interrupted attempt has left the detach pending.
-            Some(true) => {
-                RemainingWork::Run(format!("ALTER TABLE {parent} DETACH PARTITION {child} FINALIZE"))
+        StepClass::Detach { parent, child } => {
+            match step_state::partition_removal(worker, parent, child).await? {
+                Removal::Done => RemainingWork::Nothing("the partition was already detached".to_owned()),
+                Removal::NotBegun => RemainingWork::Run(sql),
+                Removal::Pending => {
+                    RemainingWork::Run(format!("ALTER TABLE {parent} DETACH PARTITION {child} FINALIZE"))
+                }
             }
-        },
+        }
         StepClass::Outside | StepClass::Transaction | StepClass::Backfill { .. } => RemainingWork::Run(sql),
     })
 }
@@ -186,7 +185,7 @@ async fn missing_object_error(worker: &Db, step: &RolloutStep) -> Result<Option<
             if_exists: false,
         } if !step_state::exists(worker, index).await? => Some(format!("index {index} does not exist")),
         StepClass::Detach { parent, child }
-            if step_state::detach_pending(worker, parent, child).await?.is_none() =>
+            if step_state::partition_removal(worker, parent, child).await? == Removal::Done =>
         {
             Some(format!("table {child} is not a partition of {parent}"))
         }
@@ -205,11 +204,10 @@ enum PartialEffect {
 
 /// Returns how far a step got, after `drop_leftover_indexes` has run. `None` means that it had no effect.
 async fn partial_effect(worker: &Db, step: &RolloutStep) -> Result<Option<PartialEffect>, StepFailure> {
-    // The argument is `None` if the index or partition is gone, and otherwise whether its removal has begun.
-    let classify = |in_progress: Option<bool>| match in_progress {
-        None => Some(PartialEffect::Done),
-        Some(true) => Some(PartialEffect::MustComplete),
-        Some(false) => None,
+    let effect_of = |removal: Removal| match removal {
+        Removal::NotBegun => None,
+        Removal::Pending => Some(PartialEffect::MustComplete),
+        Removal::Done => Some(PartialEffect::Done),
     };
     Ok(match &step.class {
         StepClass::CreateIndex { .. } => match index_state(worker, &step.class).await {
@@ -219,13 +217,9 @@ async fn partial_effect(worker: &Db, step: &RolloutStep) -> Result<Option<Partia
             // The index is absent, invalid or a different one, or the check was rejected.
             _ => None,
         },
-        StepClass::DropIndex { index, .. } => classify(
-            step_state::index_is_valid(worker, index)
-                .await?
-                .map(|valid| !valid),
-        ),
+        StepClass::DropIndex { index, .. } => effect_of(step_state::index_removal(worker, index).await?),
         StepClass::Detach { parent, child } => {
-            classify(step_state::detach_pending(worker, parent, child).await?)
+            effect_of(step_state::partition_removal(worker, parent, child).await?)
         }
         // The catalogs do not show how far a reindex or any other statement got.
         _ => None,
@@ -248,10 +242,8 @@ pub(super) async fn settle_aborted_step(
             status.activity = "cleaning-up";
             status.detail = format!("completing an operation that cannot be canceled: {sql}");
         });
-        // This returns the statement's result and how long it blocked other sessions. Only the result matters here.
-        lock_monitor::measure_stall(agent, worker.pid, worker.run(&sql))
-            .await
-            .0?;
+        let (result, _stall_ms) = lock_monitor::measure_stall(agent, worker.pid, worker.run(&sql)).await;
+        result?;
     }
     Ok(effect.is_some())
 }
@@ -286,10 +278,8 @@ async fn drop_indexes(
             status.detail.clone_from(index);
         });
         let drop = format!("DROP INDEX CONCURRENTLY IF EXISTS {index}");
-        // `.0` is the statement's result. How long it blocked other sessions is ignored.
-        lock_monitor::run_index_statement(agent, worker, index, &drop)
-            .await
-            .0?;
+        let (result, _stall_ms) = lock_monitor::run_index_statement(agent, worker, index, &drop).await;
+        result?;
     }
     Ok(())
 }
@@ -302,39 +292,39 @@ enum Interruption {
 
 /// Runs a long statement, reports its progress, and cancels it if the rollout is aborted. Also returns the longest
 /// observed wait of another session, in milliseconds.
-async fn run_monitored(job: &Job, worker: &Db, agent: &Db, sql: &str) -> (u64, Result<(), Interruption>) {
-    let work = async {
-        let statement = worker.run(sql);
-        tokio::pin!(statement);
-        loop {
-            tokio::select! {
-                biased;
-                result = &mut statement => return result.map(drop).map_err(Interruption::Error),
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
+async fn run_monitored(job: &Job, worker: &Db, agent: &Db, sql: &str) -> (Result<(), Interruption>, u64) {
+    lock_monitor::measure_stall(agent, worker.pid, run_until_aborted(job, worker, agent, sql)).await
+}
+
+async fn run_until_aborted(job: &Job, worker: &Db, agent: &Db, sql: &str) -> Result<(), Interruption> {
+    let statement = worker.run(sql);
+    tokio::pin!(statement);
+    loop {
+        tokio::select! {
+            biased;
+            result = &mut statement => return result.map(drop).map_err(Interruption::Error),
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+        }
+        match job.ensure_not_aborted() {
+            Ok(()) => report_progress(job, agent, worker.pid).await,
+            Err(StepFailure::Canceled) => {
+                let cancel = format!("SELECT pg_cancel_backend({})", worker.pid);
+                if let Err(error) = agent.rows(&cancel).await {
+                    return Err(Interruption::Error(error));
+                }
+                // If the statement does not return, its session is terminated before the next attempt.
+                let _ = tokio::time::timeout(CANCEL_TIMEOUT, &mut statement).await;
+                return Err(Interruption::Canceled);
             }
-            match job.ensure_not_aborted() {
-                Ok(()) => report_progress(job, agent, worker.pid).await,
-                Err(StepFailure::Canceled) => {
-                    let cancel = format!("SELECT pg_cancel_backend({})", worker.pid);
-                    if let Err(error) = agent.rows(&cancel).await {
-                        return Err(Interruption::Error(error));
-                    }
-                    // If the statement does not return, its session is terminated before the next attempt.
-                    let _ = tokio::time::timeout(CANCEL_TIMEOUT, &mut statement).await;
-                    return Err(Interruption::Canceled);
-                }
-                Err(
-                    StepFailure::Indeterminate(message)
-                    | StepFailure::Rejected(message)
-                    | StepFailure::Blocked(message),
-                ) => {
-                    return Err(Interruption::Error(SqlError { code: None, message }));
-                }
+            Err(
+                StepFailure::Indeterminate(message)
+                | StepFailure::Rejected(message)
+                | StepFailure::Blocked(message),
+            ) => {
+                return Err(Interruption::Error(SqlError { code: None, message }));
             }
         }
-    };
-    let (result, stall_ms) = lock_monitor::measure_stall(agent, worker.pid, work).await;
-    (stall_ms, result)
+    }
 }
 
 /// Shows the progress of an index build in the status. It is only informational, so errors are ignored.

@@ -6,6 +6,8 @@
 //! database is what counts.
 
 use super::job::{Job, StepFailure};
+use super::sql::Db;
+use super::step_status::StepStatus;
 use super::{Rollouts, backfill, cleanup, concurrent, fingerprint, ledger, stored_statements, transaction};
 use agent_core::cluster::{
     ClusterState, ProcedureKey, ProcedureKind, RolloutCommand, RolloutPhase, StepClass, StepError, StepReport,
@@ -94,89 +96,95 @@ impl Executor for MoveExecutor<'_> {
 }
 
 async fn execute_move(job: &Job, action: RolloutAction) -> Result<(), StepFailure> {
-    let id = job.rollout.id.clone();
-    let epoch = job.epoch;
     match action {
         RolloutAction::Idle => Ok(()),
-        RolloutAction::Verify => {
-            job.update_status(|status| status.activity = "verifying");
-            let completed_steps = ledger::completed(&job.agent_session().await?, job).await?;
-            // Verification can only lower the replicated progress, never raise it. `next_index` is the number of steps
-            // that it counts as done.
-            let completed_steps = completed_steps.min(job.rollout.next_index());
-            record_verified_steps(job, completed_steps, LaterSteps::Lost).await
-        }
-        RolloutAction::RecordIntent(step) => {
-            // Announce in the replicated state that this node is about to execute the step.
-            let node = job.service.consensus.node_id();
-            job.propose(RolloutCommand::RecordIntent {
-                id,
-                step,
-                epoch,
-                node,
-            })
-            .await
-        }
-        RolloutAction::Execute(step) => {
-            job.update_status(|status| {
-                *status = super::step_status::StepStatus {
-                    step,
-                    activity: "running",
-                    ..Default::default()
-                };
-            });
-            let mut agent_session = job.agent_session().await?;
-            job.terminate_stale_sessions(&agent_session).await?;
-            job.service.tool_lock.acquire(job).await?;
-            let report = tokio::select! {
-                report = execute_step(job, step, &agent_session) => report?,
-                never = job.service.tool_lock.break_deadlocks() => match never {},
-            };
-            job.update_status(|status| status.activity = "committing");
-            // Wait until the synchronous standbys have the step's effect, before it is reported as done.
-            ledger::confirm(&mut agent_session, job, step).await?;
-            tracing::info!(rollout = %id, step, took_ms = report.took_ms, "rollout step completed");
-            job.record_done(step, report).await
-        }
-        RolloutAction::Finish => {
-            let agent_session = job.agent_session().await?;
-            stored_statements::remove(&agent_session, &job.rollout).await?;
-            // Record a fingerprint of the resulting schema with the completion.
-            let fingerprint = fingerprint::compute(&agent_session).await?;
-            job.propose(RolloutCommand::Finished {
-                id,
-                epoch,
-                fingerprint,
-            })
-            .await
-        }
+        RolloutAction::Verify => verify_progress(job).await,
+        RolloutAction::RecordIntent(step) => record_intent(job, step).await,
+        RolloutAction::Execute(step) => execute_and_record_step(job, step).await,
+        RolloutAction::Finish => finish(job).await,
         RolloutAction::CleanUp(step) => cleanup::clean_up(job, step).await,
         RolloutAction::Undo(step) => cleanup::undo(job, step).await,
-        RolloutAction::FinishAbort => {
-            // An abort must also end if the database is gone.
-            if stored_statements::has_any(&job.rollout)
-                && let Ok(agent_session) = job.agent_session().await
-            {
-                stored_statements::remove(&agent_session, &job.rollout).await?;
-            }
-            let done = units::counted(job.rollout.next_index(), "step");
-            let mut message = format!("aborted by an operator; {done} still applied");
-            // `left` describes what the abort leaves behind.
-            if !job.rollout.left.is_empty() {
-                message.push_str("; ");
-                message.push_str(&job.rollout.left);
-            }
-            job.propose(RolloutCommand::Aborted { id, epoch, message }).await
-        }
+        RolloutAction::FinishAbort => finish_abort(job).await,
     }
 }
 
+async fn verify_progress(job: &Job) -> Result<(), StepFailure> {
+    job.update_status(|status| status.activity = "verifying");
+    let steps_in_ledger = ledger::completed(&job.agent_session().await?, job).await?;
+    let replicated_steps = job.rollout.next_index();
+    // Verification can only lower the replicated progress, never raise it.
+    record_verified_steps(job, steps_in_ledger.min(replicated_steps), LaterSteps::Lost).await
+}
+
+/// Announces in the replicated state that this node is about to execute the step.
+async fn record_intent(job: &Job, step: u32) -> Result<(), StepFailure> {
+    let command = RolloutCommand::RecordIntent {
+        id: job.rollout.id.clone(),
+        step,
+        epoch: job.epoch,
+        node: job.service.consensus.node_id(),
+    };
+    job.propose(command).await
+}
+
+async fn execute_and_record_step(job: &Job, step: u32) -> Result<(), StepFailure> {
+    job.update_status(|status| {
+        *status = StepStatus {
+            step,
+            activity: "running",
+            ..Default::default()
+        };
+    });
+    let mut agent_session = job.agent_session().await?;
+    job.terminate_stale_sessions(&agent_session).await?;
+    job.service.tool_lock.acquire(job).await?;
+    let report = tokio::select! {
+        report = execute_step(job, step, &agent_session) => report?,
+        never = job.service.tool_lock.break_deadlocks() => match never {},
+    };
+    job.update_status(|status| status.activity = "committing");
+    // Wait until the synchronous standbys have the step's effect, before it is reported as done.
+    ledger::confirm(&mut agent_session, job, step).await?;
+    tracing::info!(rollout = %job.rollout.id, step, took_ms = report.took_ms, "rollout step completed");
+    job.record_done(step, report).await
+}
+
+async fn finish(job: &Job) -> Result<(), StepFailure> {
+    let agent_session = job.agent_session().await?;
+    stored_statements::remove(&agent_session, &job.rollout).await?;
+    let fingerprint = fingerprint::compute(&agent_session).await?;
+    let command = RolloutCommand::Finished {
+        id: job.rollout.id.clone(),
+        epoch: job.epoch,
+        fingerprint,
+    };
+    job.propose(command).await
+}
+
+async fn finish_abort(job: &Job) -> Result<(), StepFailure> {
+    // An abort must also end if the database is gone.
+    if stored_statements::has_any(&job.rollout)
+        && let Ok(agent_session) = job.agent_session().await
+    {
+        stored_statements::remove(&agent_session, &job.rollout).await?;
+    }
+    let done = units::counted(job.rollout.next_index(), "step");
+    let mut message = format!("aborted by an operator; {done} still applied");
+    let remaining_changes = &job.rollout.left;
+    if !remaining_changes.is_empty() {
+        message.push_str("; ");
+        message.push_str(remaining_changes);
+    }
+    let command = RolloutCommand::Aborted {
+        id: job.rollout.id.clone(),
+        epoch: job.epoch,
+        message,
+    };
+    job.propose(command).await
+}
+
 /// Executes step `number`, unless the ledger shows that it is already complete.
-async fn execute_step(
-    job: &Job,
-    number: u32,
-    agent_session: &super::sql::Db,
-) -> Result<StepReport, StepFailure> {
+async fn execute_step(job: &Job, number: u32, agent_session: &Db) -> Result<StepReport, StepFailure> {
     // The row of an earlier step shows that the ledger is ready.
     if number == 0 || ledger::completed(agent_session, job).await? == 0 {
         ledger::prepare(agent_session, job.server.as_ref(), &job.rollout.plan.database).await?;

@@ -13,7 +13,9 @@
 use super::job::StepFailure;
 use super::sql::Db;
 use super::{convert, janitor, migrations, schema, trace, versions};
-use agent_core::cluster::{Command, Rejected, RolloutCommand, RolloutPhase, RolloutStep, Rollouts};
+use agent_core::cluster::{
+    ClusterState, Command, ProcedureKind, Rejected, RolloutCommand, RolloutPhase, RolloutStep, Rollouts,
+};
 use agent_core::ids::RequestId;
 use agent_core::rollout::{SqlErrorClass, classify_sqlstate};
 use agent_ports::grpc_error::{refuse, request_id};
@@ -56,6 +58,18 @@ impl RolloutService {
     fn node_name(&self) -> String {
         let state = self.rollouts.consensus.state();
         state.name_of(self.rollouts.consensus.node_id())
+    }
+
+    fn current_rollout_id(&self) -> Result<RequestId, Status> {
+        match &self.rollouts.consensus.state().rollouts.current {
+            Some(rollout) => Ok(rollout.id.clone()),
+            None => Err(refuse(
+                Code::FailedPrecondition,
+                "no-such-rollout",
+                "there is no rollout",
+                "Start a rollout with `pgctl ddl apply`.",
+            )),
+        }
     }
 
     fn require_rollout_role(&self) -> Result<(), Status> {
@@ -109,6 +123,39 @@ impl RolloutService {
             live: rollout
                 .filter(|_| is_executor)
                 .and_then(|rollout| convert::live(rollout, &self.rollouts.step_status.borrow())),
+        }
+    }
+}
+
+/// An operator's action on the current rollout.
+#[derive(Clone, Copy)]
+enum Action {
+    Pause,
+    Resume,
+    Abort,
+}
+
+impl Action {
+    fn parse(name: &str) -> Result<Action, Status> {
+        match name {
+            "pause" => Ok(Action::Pause),
+            "resume" => Ok(Action::Resume),
+            "abort" => Ok(Action::Abort),
+            other => {
+                let message = format!("unrecognized action {other:?}: expected pause, resume or abort");
+                Err(refuse(Code::InvalidArgument, "bad-order", message, ""))
+            }
+        }
+    }
+
+    /// Returns whether the action moves a rollout out of `phase`.
+    fn changes(self, phase: RolloutPhase) -> bool {
+        let is_running = phase == RolloutPhase::Running;
+        let is_stopped = matches!(phase, RolloutPhase::Paused | RolloutPhase::Failed);
+        match self {
+            Action::Pause => is_running,
+            Action::Resume => is_stopped,
+            Action::Abort => is_running || is_stopped,
         }
     }
 }
@@ -189,52 +236,22 @@ impl Wire for RolloutService {
             ..
         } = request.into_inner();
         let request = request_id(request)?;
-        let current = self
-            .rollouts
-            .consensus
-            .state()
-            .rollouts
-            .current
-            .as_ref()
-            .map(|rollout| rollout.id.clone());
-        let Some(id) = current else {
-            return Err(refuse(
-                Code::FailedPrecondition,
-                "no-such-rollout",
-                "there is no rollout",
-                "Start a rollout with `pgctl ddl apply`.",
-            ));
-        };
+        let current = self.current_rollout_id()?;
         // The state machine rejects the ID of any other rollout.
         let id = if expected.is_empty() {
-            id
+            current
         } else {
             request_id(expected)?
         };
-        let rollout_command = match order.as_str() {
-            "pause" => RolloutCommand::Pause { id: id.clone() },
-            "resume" => RolloutCommand::Resume { id: id.clone() },
-            "abort" => RolloutCommand::Abort { id: id.clone(), undo },
-            other => {
-                let message = format!("unrecognized action {other:?}: expected pause, resume or abort");
-                return Err(refuse(Code::InvalidArgument, "bad-order", message, ""));
-            }
+        let action = Action::parse(&order)?;
+        let rollout_command = match action {
+            Action::Pause => RolloutCommand::Pause { id: id.clone() },
+            Action::Resume => RolloutCommand::Resume { id: id.clone() },
+            Action::Abort => RolloutCommand::Abort { id: id.clone(), undo },
         };
-        // The command has been applied once the rollout is no longer in a phase that the command would change. The
-        // boolean in the patterns is whether the current rollout is still the same one.
-        let is_applied = |rollouts: &Rollouts| {
-            let now = rollouts
-                .current
-                .as_ref()
-                .map(|rollout| (rollout.id == id, rollout.phase));
-            !matches!(
-                (order.as_str(), now),
-                ("pause" | "abort", Some((true, RolloutPhase::Running)))
-                    | (
-                        "resume" | "abort",
-                        Some((true, RolloutPhase::Paused | RolloutPhase::Failed))
-                    )
-            )
+        let is_applied = |rollouts: &Rollouts| match &rollouts.current {
+            Some(rollout) if rollout.id == id => !action.changes(rollout.phase),
+            _ => true,
         };
         self.propose(Some(request), rollout_command).await?;
         self.wait_until_applied(is_applied).await;
@@ -275,31 +292,10 @@ impl Wire for RolloutService {
         let mut reply = wire::MigrationsReply::default();
         if !migrations::is_changing(&before, &before) {
             if request.prepare {
-                if before.upgrade.is_some()
-                    && let Err(conflict) = before.may_start(agent_core::cluster::ProcedureKind::Rollout)
-                {
-                    let hint = "Finish the upgrade first. GRANT and REVOKE can be run directly meanwhile.";
-                    return Err(refuse(
-                        Code::FailedPrecondition,
-                        "upgrade-under-way",
-                        conflict.to_string(),
-                        hint,
-                    ));
-                }
-                let prepared = migrations::prepare(server, &request.database).await;
-                prepared.map_err(|failure| match failure {
-                    StepFailure::Rejected(why) => {
-                        refuse(Code::FailedPrecondition, "refused-by-the-server", why, "")
-                    }
-                    other => refuse(Code::Unavailable, "no-server", other.to_string(), ""),
-                })?;
+                ensure_no_upgrade_conflict(&before)?;
+                prepare_migrations(server, &request.database).await?;
             }
-            let collected = migrations::collect(server, &request).await;
-            reply = collected.map_err(|error| match classify_sqlstate(error.code.as_deref()) {
-                SqlErrorClass::Permanent => sql_error_status(error),
-                // A shutdown can terminate the session.
-                _ => refuse(Code::Unavailable, "no-server", error.message, ""),
-            })?;
+            reply = collect_migrations(server, &request).await?;
         }
         reply.status = Some(self.status());
         reply.changing = migrations::is_changing(&before, &self.rollouts.consensus.state());
@@ -400,6 +396,40 @@ impl RolloutService {
             None => Ok(()),
         }
     }
+}
+
+fn ensure_no_upgrade_conflict(state: &ClusterState) -> Result<(), Status> {
+    if state.upgrade.is_some()
+        && let Err(conflict) = state.may_start(ProcedureKind::Rollout)
+    {
+        return Err(refuse(
+            Code::FailedPrecondition,
+            "upgrade-under-way",
+            conflict.to_string(),
+            "Finish the upgrade first. GRANT and REVOKE can be run directly meanwhile.",
+        ));
+    }
+    Ok(())
+}
+
+async fn prepare_migrations(server: &dyn SchemaServer, database: &str) -> Result<(), Status> {
+    let prepared = migrations::prepare(server, database).await;
+    prepared.map_err(|failure| match failure {
+        StepFailure::Rejected(why) => refuse(Code::FailedPrecondition, "refused-by-the-server", why, ""),
+        other => refuse(Code::Unavailable, "no-server", other.to_string(), ""),
+    })
+}
+
+async fn collect_migrations(
+    server: &dyn SchemaServer,
+    request: &wire::MigrationsRequest,
+) -> Result<wire::MigrationsReply, Status> {
+    let collected = migrations::collect(server, request).await;
+    collected.map_err(|error| match classify_sqlstate(error.code.as_deref()) {
+        SqlErrorClass::Permanent => sql_error_status(error),
+        // A shutdown can terminate the session.
+        _ => refuse(Code::Unavailable, "no-server", error.message, ""),
+    })
 }
 
 fn sql_error_status(error: SqlError) -> Status {

@@ -126,27 +126,45 @@ pub(super) async fn reindex_leftovers(worker: &Db, relation_name: &str) -> Resul
     Ok(worker.values::<String>(&sql).await?)
 }
 
-/// Returns whether the partition's detach is pending, or `None` if the partition is not attached.
-pub(super) async fn detach_pending(
+/// How far the removal of an index or of a partition has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Removal {
+    NotBegun,
+    /// An interrupted attempt has left the index invalid, or the detach pending.
+    Pending,
+    /// The index does not exist, or the partition is not attached.
+    Done,
+}
+
+pub(super) async fn partition_removal(
     worker: &Db,
     parent: &str,
     child: &str,
-) -> Result<Option<bool>, StepFailure> {
+) -> Result<Removal, StepFailure> {
     let sql = format!(
         "SELECT inhdetachpending FROM pg_catalog.pg_inherits WHERE inhparent = {}::oid AND inhrelid = {}::oid",
         regclass_sql(parent),
         regclass_sql(child)
     );
-    Ok(worker.optional_value::<bool>(&sql).await?)
+    let is_detach_pending = worker.optional_value::<bool>(&sql).await?;
+    Ok(match is_detach_pending {
+        Some(false) => Removal::NotBegun,
+        Some(true) => Removal::Pending,
+        None => Removal::Done,
+    })
 }
 
-/// Returns whether an index is valid, or `None` if it does not exist. An interrupted drop leaves the index invalid.
-pub(super) async fn index_is_valid(worker: &Db, index: &str) -> Result<Option<bool>, StepFailure> {
+pub(super) async fn index_removal(worker: &Db, index: &str) -> Result<Removal, StepFailure> {
     let sql = format!(
         "SELECT indisvalid AND indisready AND indislive FROM pg_catalog.pg_index WHERE indexrelid = {}::oid",
         regclass_sql(index)
     );
-    Ok(worker.optional_value::<bool>(&sql).await?)
+    let is_valid = worker.optional_value::<bool>(&sql).await?;
+    Ok(match is_valid {
+        Some(true) => Removal::NotBegun,
+        Some(false) => Removal::Pending,
+        None => Removal::Done,
+    })
 }
 
 /// Returns whether a relation with this name exists.

@@ -21,6 +21,14 @@ const NEEDS_ROWS: &str =
     "the trace stopped at a statement that references rows, which the copy of the schema lacks";
 const NEEDS_CONNECTION: &str = "the trace stopped at a statement that connects to another server";
 
+const UNABLE_TO_CONNECT: &str = "08001";
+const FOREIGN_KEY_VIOLATION: &str = "23503";
+const RAISE_EXCEPTION: &str = "P0001";
+const NO_DATA_FOUND: &str = "P0002";
+const INTERNAL_ERROR: &str = "XX000";
+const FEATURE_NOT_SUPPORTED: &str = "0A000";
+const OBJECT_NOT_IN_PREREQUISITE_STATE: &str = "55000";
+
 /// Why the temporary server could not be prepared for a trace.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TraceError {
@@ -63,7 +71,7 @@ pub(super) async fn trace_steps(
         match trace_step(session.as_mut(), step, &mut trace).await {
             Ok(()) => {}
             Err(error) if lacks_rows(&error, step) => NEEDS_ROWS.clone_into(&mut trace.not_traced),
-            Err(error) if error.code.as_deref() == Some("08001") => {
+            Err(error) if error.code.as_deref() == Some(UNABLE_TO_CONNECT) => {
                 NEEDS_CONNECTION.clone_into(&mut trace.not_traced)
             }
             Err(error) => trace.error = error.message,
@@ -84,9 +92,9 @@ fn lacks_rows(error: &SqlError, step: &RolloutStep) -> bool {
             .any(|word| sql.trim_start().to_lowercase().starts_with(word))
     };
     match error.code.as_deref() {
-        Some("23503") => true,
-        Some("P0001" | "P0002" | "XX000") => step.sql.iter().any(is_call),
-        Some("0A000" | "55000") => error.message.contains("populated"),
+        Some(FOREIGN_KEY_VIOLATION) => true,
+        Some(RAISE_EXCEPTION | NO_DATA_FOUND | INTERNAL_ERROR) => step.sql.iter().any(is_call),
+        Some(FEATURE_NOT_SUPPORTED | OBJECT_NOT_IN_PREREQUISITE_STATE) => error.message.contains("populated"),
         _ => false,
     }
 }
@@ -100,7 +108,16 @@ async fn trace_step(
     for setting in &step.settings {
         run_with_timeout(session, setting).await?;
     }
-    let untraceable_reason = match &step.class {
+    if let Some(reason) = untraceable_reason(&step.class) {
+        // Run the step anyway, to detect errors and because later steps depend on its effect.
+        reason.clone_into(&mut traced.not_traced);
+        return run_with_timeout(session, &step.sql.join("; ")).await.map(drop);
+    }
+    trace_transaction(session, step, traced).await
+}
+
+fn untraceable_reason(class: &StepClass) -> Option<&'static str> {
+    match class {
         StepClass::Transaction | StepClass::Backfill { .. } => None,
         StepClass::CreateIndex { .. } => {
             Some("CREATE INDEX CONCURRENTLY runs outside a transaction, so its locks cannot be traced")
@@ -115,13 +132,7 @@ async fn trace_step(
             Some("DETACH CONCURRENTLY runs outside a transaction, so its locks cannot be traced")
         }
         StepClass::Outside => Some("the statement runs outside a transaction, so its locks cannot be traced"),
-    };
-    if let Some(untraceable_reason) = untraceable_reason {
-        // Run the step anyway, to detect errors and because later steps depend on its effect.
-        untraceable_reason.clone_into(&mut traced.not_traced);
-        return run_with_timeout(session, &step.sql.join("; ")).await.map(drop);
     }
-    trace_transaction(session, step, traced).await
 }
 
 /// Runs the step in a transaction, and records its locks, rewrites and scans in `traced`.
@@ -142,7 +153,29 @@ async fn trace_transaction(
         .into_iter()
         .filter_map(|notice| relevant_notice(&notice))
         .collect();
-    // Find the strongest lock on each relation that existed before the step.
+    traced.locks = strongest_locks(session, &relations_before).await?;
+    let relations_after = relations(session).await?;
+    let scanned = scanned_tables(session).await?;
+    for (oid, old_relation) in &relations_before {
+        if relations_after
+            .get(oid)
+            .is_some_and(|now| old_relation.was_rewritten(now))
+        {
+            traced.rewrites.push(old_relation.name.clone());
+        }
+        if scanned.contains(oid) {
+            traced.scans.push(old_relation.name.clone());
+        }
+    }
+    run_with_timeout(session, "COMMIT").await?;
+    Ok(())
+}
+
+/// Returns the session's strongest lock on each relation that existed before the step.
+async fn strongest_locks(
+    session: &dyn SqlSession,
+    relations_before: &BTreeMap<u32, Relation>,
+) -> Result<Vec<wire::Lock>, SqlError> {
     let mut locks: BTreeMap<String, String> = BTreeMap::new();
     let held = "SELECT relation, mode FROM pg_catalog.pg_locks WHERE pid = pg_catalog.pg_backend_pid() \
                 AND locktype = 'relation' AND granted";
@@ -159,29 +192,11 @@ async fn trace_transaction(
         }
     }
     // Omit the weak locks that any query on a table takes.
-    traced.locks = locks
+    Ok(locks
         .into_iter()
         .filter(|(_, mode)| lock_strength(mode) > lock_strength("RowShareLock"))
         .map(|(relation, mode)| wire::Lock { relation, mode })
-        .collect();
-    // A table (`r`) or materialized view (`m`) was rewritten if its file changed, and scanned if its counter rose.
-    let relations_after = relations(session).await?;
-    let scanned = scanned_tables(session).await?;
-    for (oid, old_relation) in &relations_before {
-        let is_table = matches!(old_relation.kind, 'r' | 'm');
-        if is_table
-            && relations_after
-                .get(oid)
-                .is_some_and(|now| now.file != old_relation.file)
-        {
-            traced.rewrites.push(old_relation.name.clone());
-        }
-        if scanned.contains(oid) {
-            traced.scans.push(old_relation.name.clone());
-        }
-    }
-    run_with_timeout(session, "COMMIT").await?;
-    Ok(())
+        .collect())
 }
 
 /// Returns the text of a server notice if it is relevant to a reader of the plan.
@@ -223,6 +238,11 @@ struct Relation {
 }
 
 impl Relation {
+    fn was_rewritten(&self, now: &Relation) -> bool {
+        let is_table_or_materialized_view = matches!(self.kind, 'r' | 'm');
+        is_table_or_materialized_view && now.file != self.file
+    }
+
     fn from_row(row: &Row) -> Result<Relation, RowError> {
         Ok(Relation {
             name: row.get("relation_name")?,
