@@ -48,6 +48,14 @@ impl Effect {
     }
 }
 
+/// A subcommand and its safer form.
+struct AnalyzedPart<'a> {
+    part: &'a TablePart,
+    replacement: Replacement,
+    /// The index of the last finding that the subcommand added.
+    last_finding: Option<usize>,
+}
+
 impl Analyzer<'_> {
     /// Analyzes every subcommand, applies its effect to the table and its children, and builds the automatic fix.
     pub(super) fn alter_table(&mut self, statement_kind: &StatementKind) {
@@ -67,7 +75,7 @@ impl Analyzer<'_> {
         // Note the constraint names that the statement frees and the columns that it adds, for naming suggested
         // objects.
         self.names = pending_names(parts);
-        let mut replacements_by_part = Vec::new();
+        let mut analyzed_parts = Vec::new();
         let mut strongest_lock: Option<LockMode> = None;
         for part in parts {
             let findings_before = self.analysis.findings.len();
@@ -80,126 +88,88 @@ impl Analyzer<'_> {
                 self.action(&table, part)
             };
             strongest_lock = strongest_lock.max(Some(effect.lock));
-            // Some subcommands, such as renames and storage parameters, affect only the parent. The rest recurse to
-            // every child.
-            let recurses = match &part.action {
-                TableAction::AttachPartition { .. }
-                | TableAction::DetachPartition { .. }
-                | TableAction::Rename(_)
-                | TableAction::SetSchema(_)
-                | TableAction::ReplicaIdentity(_)
-                | TableAction::SetOptions(_)
-                | TableAction::Owner
-                | TableAction::RowSecurity
-                | TableAction::Rule
-                | TableAction::ClusterOn
-                | TableAction::Inherit { .. }
-                | TableAction::SetTablespace(_)
-                | TableAction::SetAccessMethod(_)
-                | TableAction::SetLogged(_) => false,
-                _ => !only,
-            };
-            // Apply the effect to the table and, if the subcommand recurses, to its children. The second argument of
-            // `tree` leaves them out, like `ONLY`. A partitioned table has no rows of its own to scan or rewrite.
-            for relation in self.tree(&table, !recurses) {
-                self.lock(&relation, effect.lock);
-                let is_partitioned = self
-                    .catalog
-                    .table(&relation)
-                    .is_some_and(|entry| entry.partition_by.is_some());
-                if effect.rewrite && !is_partitioned {
-                    self.rewrite(&relation);
-                }
-                if effect.scan && !is_partitioned {
-                    self.scan(&relation);
-                }
-            }
-            // The index of the last finding that this subcommand added, if it added any.
-            let last_finding = (findings_before..self.analysis.findings.len()).last();
-            replacements_by_part.push((part, effect.replacement, last_finding));
+            self.apply_effect(&table, &part.action, &effect);
+            analyzed_parts.push(AnalyzedPart {
+                part,
+                replacement: effect.replacement,
+                last_finding: (findings_before..self.analysis.findings.len()).last(),
+            });
         }
         // A table that this file has created needs no fix, because no other session can be using it yet.
         if kind == AlteredKind::Table && !self.catalog.is_new(&table) {
-            self.build_fix(&table, *if_exists, &replacements_by_part);
+            self.build_fix(&table, *if_exists, &analyzed_parts);
         }
-        // Warn if a lock that blocks writes is also taken on every child.
-        let children = self.catalog.descendants(&table).len();
         let blocks_writes = strongest_lock >= Some(Share);
-        if children > 0
-            && !only
-            && blocks_writes
-            && kind == AlteredKind::Table
-            && parts.iter().any(|part| reaches_children(&part.action))
-        {
+        let locks_children = !only && parts.iter().any(|part| reaches_children(&part.action));
+        if kind == AlteredKind::Table && blocks_writes && locks_children {
+            self.report_child_locks(&table);
+        }
+    }
+
+    /// Records the effect on the table and, if the subcommand recurses, on its children.
+    fn apply_effect(&mut self, table: &Name, action: &TableAction, effect: &Effect) {
+        let only = self.only || affects_only_parent(action);
+        for relation in self.tree(table, only) {
+            self.lock(&relation, effect.lock);
+            // A partitioned table has no rows of its own to scan or rewrite.
+            let entry = self.catalog.table(&relation);
+            if entry.is_some_and(|entry| entry.partition_by.is_some()) {
+                continue;
+            }
+            if effect.rewrite {
+                self.rewrite(&relation);
+            }
+            if effect.scan {
+                self.scan(&relation);
+            }
+        }
+    }
+
+    fn report_child_locks(&mut self, table: &Name) {
+        let children = self.catalog.descendants(table).len();
+        if children > 0 {
             let message = format!(
                 "{table} has {children} partitions or child tables, and each is locked in the same mode. All locks must be \
                  available at the same time, and max_locks_per_transaction must be high enough."
             );
-            self.add_relation_finding(&table, "H60", Severity::Warning, message, String::new());
+            self.add_relation_finding(table, "H60", Severity::Warning, message, String::new());
         }
     }
 
     /// Combines the subcommands' safer forms into one fix: preparatory statements, a single ALTER TABLE, and follow-up
     /// statements. If that is impossible, appends the reason to the findings.
-    ///
-    /// Each element of `parts` is a subcommand, its safer form, and the index of its last finding.
-    fn build_fix(
-        &mut self,
-        table: &Name,
-        if_exists: bool,
-        parts: &[(&TablePart, Replacement, Option<usize>)],
-    ) {
-        let mut combined = SafeSql::default();
-        // The reason why no automatic fix is possible, if there is one.
-        let mut blocker = None;
-        let mut finding_indexes = Vec::new();
-        for (part, replacement, finding_index) in parts {
-            match replacement {
-                Replacement::Unchanged => {
-                    combined.actions.push(part.sql.clone());
-                    continue;
-                }
-                Replacement::Unavailable(why) => blocker = Some(*why),
-                Replacement::SafeSql(recipe) => {
-                    // Preparatory statements run before all subcommands, so no other subcommand may depend on their
-                    // columns.
-                    let mut others = parts.iter().filter(|(other, ..)| !std::ptr::eq(*other, *part));
-                    if !recipe.before.is_empty()
-                        && !others.all(|(other, ..)| is_independent(&other.action, &recipe.columns))
-                    {
-                        blocker =
-                            Some("its actions depend on each other, so split them into separate statements");
-                    }
-                    combined.before.extend(recipe.before.iter().cloned());
-                    combined.actions.extend(recipe.actions.iter().cloned());
-                    combined.after.extend(recipe.after.iter().cloned());
-                }
-            }
-            finding_indexes.extend(*finding_index);
-        }
-        // Some circumstances rule out a fix for any subcommand. The last condition means that `ONLY` is used on a table
-        // that has children or is partitioned.
-        if self.context.in_transaction {
-            blocker = Some(IN_TRANSACTION);
-        } else if if_exists {
-            blocker = Some("with IF EXISTS the table may not exist, and the safer form requires it");
-        } else if self.only
-            && self.catalog.descendants(table).len() + usize::from(self.catalog.partitioned(table)) > 0
-        {
-            blocker = Some("ONLY changes the meaning for a table with partitions or child tables");
-        }
+    fn build_fix(&mut self, table: &Name, if_exists: bool, parts: &[AnalyzedPart<'_>]) {
+        let finding_indexes: Vec<usize> = parts
+            .iter()
+            .filter(|it| !matches!(it.replacement, Replacement::Unchanged))
+            .filter_map(|it| it.last_finding)
+            .collect();
         if finding_indexes.is_empty() {
             return;
         }
-        match blocker {
-            None => self.analysis.fix = Some(self.statements(table, &combined)),
+        let blocker = self.statement_fix_blocker(table, if_exists);
+        match blocker.or_else(|| last_part_fix_blocker(parts)) {
+            None => self.analysis.fix = Some(self.statements(table, &combine(parts))),
             Some(why) => {
                 for finding_index in finding_indexes {
-                    self.analysis.findings[finding_index]
-                        .message
-                        .push_str(&unchanged_note(why));
+                    let finding = &mut self.analysis.findings[finding_index];
+                    finding.message.push_str(&unchanged_note(why));
                 }
             }
+        }
+    }
+
+    /// Returns the circumstance that rules out a fix for any subcommand.
+    fn statement_fix_blocker(&self, table: &Name, if_exists: bool) -> Option<&'static str> {
+        let is_parent = || !self.catalog.descendants(table).is_empty() || self.catalog.partitioned(table);
+        if self.context.in_transaction {
+            Some(IN_TRANSACTION)
+        } else if if_exists {
+            Some("with IF EXISTS the table may not exist, and the safer form requires it")
+        } else if self.only && is_parent() {
+            Some("ONLY changes the meaning for a table with partitions or child tables")
+        } else {
+            None
         }
     }
 
@@ -228,30 +198,7 @@ impl Analyzer<'_> {
     fn action(&mut self, table: &Name, part: &TablePart) -> Effect {
         match &part.action {
             TableAction::AddColumn { column, .. } => self.add_column(table, column),
-            TableAction::DropColumn { column, .. } => {
-                let message = format!(
-                    "Clients that still use {column} fail immediately, dependent indexes and views are dropped, and the data \
-                     is lost. The lock is brief."
-                );
-                self.danger(table, "H13", message, String::new());
-                // Dropping the column also drops its foreign keys, which locks the referenced tables.
-                let parents: Vec<Name> = self
-                    .catalog
-                    .table(table)
-                    .into_iter()
-                    .flat_map(|entry| &entry.constraints)
-                    .filter_map(|constraint| match &constraint.kind {
-                        ConstraintKind::ForeignKey { columns, parent, .. } if columns.contains(column) => {
-                            Some(parent.clone())
-                        }
-                        _ => None,
-                    })
-                    .collect();
-                for parent in parents {
-                    self.lock(&parent, AccessExclusive);
-                }
-                Effect::brief(AccessExclusive)
-            }
+            TableAction::DropColumn { column, .. } => self.drop_column(table, column),
             TableAction::SetDefault(_)
             | TableAction::DropDefault(_)
             | TableAction::DropExpression(_)
@@ -373,6 +320,24 @@ impl Analyzer<'_> {
         }
     }
 
+    fn drop_column(&mut self, table: &Name, column: &str) -> Effect {
+        let message = format!(
+            "Clients that still use {column} fail immediately, dependent indexes and views are dropped, and the data \
+                     is lost. The lock is brief."
+        );
+        self.danger(table, "H13", message, String::new());
+        // Dropping the column also drops its foreign keys, which locks the referenced tables.
+        let entry = self.catalog.table(table);
+        for constraint in entry.into_iter().flat_map(|entry| &entry.constraints) {
+            if let ConstraintKind::ForeignKey { columns, parent, .. } = &constraint.kind
+                && columns.iter().any(|name| name == column)
+            {
+                self.lock(parent, AccessExclusive);
+            }
+        }
+        Effect::brief(AccessExclusive)
+    }
+
     fn report_brief_lock(&mut self, table: &Name) {
         let message = format!(
             "The statement needs a brief ACCESS EXCLUSIVE lock on {table}, and other queries queue behind it while it waits \
@@ -402,6 +367,60 @@ impl Analyzer<'_> {
             }
         }
     }
+}
+
+/// Returns why the last subcommand that prevents a combined fix does so.
+fn last_part_fix_blocker(parts: &[AnalyzedPart<'_>]) -> Option<&'static str> {
+    parts.iter().rev().find_map(|it| match &it.replacement {
+        Replacement::Unavailable(why) => Some(*why),
+        Replacement::SafeSql(recipe) if !can_prepare_first(it.part, recipe, parts) => {
+            Some("its actions depend on each other, so split them into separate statements")
+        }
+        Replacement::SafeSql(_) | Replacement::Unchanged => None,
+    })
+}
+
+/// Preparatory statements run before all subcommands, so no other subcommand may depend on their columns.
+fn can_prepare_first(part: &TablePart, recipe: &SafeSql, parts: &[AnalyzedPart<'_>]) -> bool {
+    let mut others = parts.iter().filter(|other| !std::ptr::eq(other.part, part));
+    recipe.before.is_empty() || others.all(|other| is_independent(&other.part.action, &recipe.columns))
+}
+
+fn combine(parts: &[AnalyzedPart<'_>]) -> SafeSql {
+    let mut combined = SafeSql::default();
+    for analyzed in parts {
+        match &analyzed.replacement {
+            Replacement::Unchanged => combined.actions.push(analyzed.part.sql.clone()),
+            Replacement::Unavailable(_) => {}
+            Replacement::SafeSql(recipe) => {
+                combined.before.extend(recipe.before.iter().cloned());
+                combined.actions.extend(recipe.actions.iter().cloned());
+                combined.after.extend(recipe.after.iter().cloned());
+            }
+        }
+    }
+    combined
+}
+
+/// Returns whether the subcommand never recurses to partitions and child tables.
+fn affects_only_parent(action: &TableAction) -> bool {
+    matches!(
+        action,
+        TableAction::AttachPartition { .. }
+            | TableAction::DetachPartition { .. }
+            | TableAction::Rename(_)
+            | TableAction::SetSchema(_)
+            | TableAction::ReplicaIdentity(_)
+            | TableAction::SetOptions(_)
+            | TableAction::Owner
+            | TableAction::RowSecurity
+            | TableAction::Rule
+            | TableAction::ClusterOn
+            | TableAction::Inherit { .. }
+            | TableAction::SetTablespace(_)
+            | TableAction::SetAccessMethod(_)
+            | TableAction::SetLogged(_)
+    )
 }
 
 /// Returns whether rule `H60` warns that the subcommand also locks every partition or child table.

@@ -10,7 +10,7 @@ use super::lock::LockMode::{AccessExclusive, ShareRowExclusive};
 use super::safe_sql::Replacement;
 use super::{Analyzer, Severity};
 use crate::catalog::Table;
-use crate::model::{Column, ConstraintKind, Expr, Generated, Name, TypeName, quote};
+use crate::model::{Column, Constraint, ConstraintKind, Expr, Generated, Name, TypeName, quote};
 
 /// Whether an expression calls a volatile function. A volatile column default forces a table rewrite.
 enum Volatility {
@@ -185,52 +185,46 @@ impl Analyzer<'_> {
     /// Reports the table scan of `SET NOT NULL`, unless an existing constraint lets PostgreSQL skip it.
     pub(super) fn set_not_null(&mut self, table: &Name, column: &str) -> Effect {
         let known_table = self.catalog.table(table);
-        let has_unvalidated_not_null = known_table.is_some_and(|known_table| {
-            known_table.constraints.iter().any(|constraint| {
-                constraint.not_valid
-                    && matches!(&constraint.kind, ConstraintKind::NotNull { column: named } if named == column)
-            })
-        });
         if known_table.is_some_and(|known_table| proves_not_null(known_table, column)) {
             return Effect::brief(AccessExclusive);
         }
-        let mut effect = Effect::scanning(AccessExclusive);
-        // From PostgreSQL 18 on, a NOT NULL constraint can be NOT VALID. If one exists, suggest validating it.
-        // Otherwise, suggest adding a NOT VALID constraint and validating that first.
-        if has_unvalidated_not_null && self.context.version >= 18 {
-            let message = format!(
-                "The statement validates the existing NOT NULL constraint on {column} while reads and writes are blocked. \
-                 VALIDATE CONSTRAINT does not block them."
-            );
-            let name = known_table
-                .and_then(|known_table| {
-                    known_table
-                        .constraints
-                        .iter()
-                        .find(|other| matches!(&other.kind, ConstraintKind::NotNull { column: named } if named == column))
-                })
-                .and_then(|constraint| constraint.name.clone())
-                .unwrap_or_else(|| format!("{}_{column}_not_null", table.name));
-            self.danger(
-                table,
-                "H19",
-                message,
-                self.alter(table, &[format!("VALIDATE CONSTRAINT {}", quote(&name))]),
-            );
-        } else {
-            let message =
-                format!("{table} is scanned for NULL values in {column} while reads and writes are blocked.");
-            let safe_steps = self.not_null(table, column);
-            self.danger(
-                table,
-                "H17",
-                message,
-                self.statements(table, &safe_steps).join("\n"),
-            );
-            effect.replacement = Replacement::SafeSql(safe_steps);
+        let existing = known_table.map_or_else(Vec::new, |it| not_null_constraints(it, column));
+        // From PostgreSQL 18 on, a NOT NULL constraint can be NOT VALID.
+        if self.context.version >= 18 && existing.iter().any(|constraint| constraint.not_valid) {
+            let name = existing.first().and_then(|constraint| constraint.name.clone());
+            let name = name.unwrap_or_else(|| format!("{}_{column}_not_null", table.name));
+            self.suggest_validating_not_null(table, column, &name);
+            return Effect::scanning(AccessExclusive);
         }
-        effect
+        let message =
+            format!("{table} is scanned for NULL values in {column} while reads and writes are blocked.");
+        let safe_steps = self.not_null(table, column);
+        let safe_sql = self.statements(table, &safe_steps).join("\n");
+        self.danger(table, "H17", message, safe_sql);
+        Effect {
+            replacement: Replacement::SafeSql(safe_steps),
+            ..Effect::scanning(AccessExclusive)
+        }
     }
+
+    fn suggest_validating_not_null(&mut self, table: &Name, column: &str, constraint_name: &str) {
+        let message = format!(
+            "The statement validates the existing NOT NULL constraint on {column} while reads and writes are blocked. \
+             VALIDATE CONSTRAINT does not block them."
+        );
+        let safe_sql = self.alter(
+            table,
+            &[format!("VALIDATE CONSTRAINT {}", quote(constraint_name))],
+        );
+        self.danger(table, "H19", message, safe_sql);
+    }
+}
+
+fn not_null_constraints<'t>(table: &'t Table, column: &str) -> Vec<&'t Constraint> {
+    let constraints = table.constraints.iter();
+    constraints
+        .filter(|it| matches!(&it.kind, ConstraintKind::NotNull { column: named } if named == column))
+        .collect()
 }
 
 /// Returns whether existing rows get a value other than NULL in a new column.

@@ -18,80 +18,10 @@ impl Analyzer<'_> {
     /// Analyzes `ADD CONSTRAINT`. Most kinds scan the table under a blocking lock, unless they are `NOT VALID`.
     pub(super) fn add_constraint(&mut self, table: &Name, constraint: &Constraint) -> Effect {
         match &constraint.kind {
-            ConstraintKind::Check(_) => {
-                if constraint.not_enforced {
-                    let message =
-                        "A NOT ENFORCED constraint checks nothing, and such a CHECK constraint cannot be validated later."
-                            .to_owned();
-                    self.add_relation_finding(table, "H34", Severity::Advice, message, String::new());
-                    return Effect::brief(AccessExclusive);
-                }
-                if constraint.not_valid {
-                    return Effect::brief(AccessExclusive);
-                }
-                let message = format!("Every row of {table} is checked while reads and writes are blocked.");
-                Effect {
-                    replacement: self.report_blocking_validation(table, "H33", message, constraint),
-                    ..Effect::scanning(AccessExclusive)
-                }
-            }
-            ConstraintKind::NotNull { column } => {
-                // No scan is needed if the column is already known to be NOT NULL.
-                let known_not_null = self
-                    .catalog
-                    .table(table)
-                    .is_some_and(|entry| entry.is_not_null(column));
-                if constraint.not_valid || known_not_null {
-                    return Effect::brief(AccessExclusive);
-                }
-                let message = format!(
-                    "{table} is scanned for NULL values in {column} while reads and writes are blocked."
-                );
-                let mut safer_form = self.report_blocking_validation(table, "H21", message, constraint);
-                if self.context.version < 18 {
-                    safer_form =
-                        Replacement::Unavailable("ADD CONSTRAINT ... NOT NULL requires PostgreSQL 18");
-                }
-                Effect {
-                    replacement: safer_form,
-                    ..Effect::scanning(AccessExclusive)
-                }
-            }
+            ConstraintKind::Check(_) => self.add_check_constraint(table, constraint),
+            ConstraintKind::NotNull { column } => self.add_not_null_constraint(table, constraint, column),
             ConstraintKind::ForeignKey { columns, parent, .. } => {
-                let parent = self.catalog.resolve(parent);
-                self.lock(&parent, ShareRowExclusive);
-                self.check_foreign_key_index(table, columns);
-                // Before PostgreSQL 18, a partitioned table cannot have a NOT VALID foreign key.
-                let per_partition = self.catalog.partitioned(table) && self.context.fix_version < 18;
-                if constraint.not_valid || constraint.not_enforced {
-                    if per_partition && constraint.not_valid && self.context.version < 18 {
-                        let message = format!(
-                            "{table} is partitioned and does not support NOT VALID foreign keys before PostgreSQL 18. Add the \
-                             key to each partition as NOT VALID, validate it, then add it to the parent."
-                        );
-                        let suggested_sql = self.partitioned_foreign_key_sql(table, constraint).join("\n");
-                        self.danger(table, "H37", message, suggested_sql);
-                    }
-                    return Effect::brief(ShareRowExclusive);
-                }
-                let message = format!(
-                    "Every row of {table} is checked against {parent} while writes to both tables are blocked; both locks \
-                     first wait for open transactions."
-                );
-                self.scan_for_foreign_key(table, &parent);
-                let safer_form = if per_partition {
-                    let suggested_sql = self.partitioned_foreign_key_sql(table, constraint).join("\n");
-                    self.danger(table, "H36", message, suggested_sql);
-                    Replacement::Unavailable(
-                        "partitioned tables do not support NOT VALID foreign keys before PostgreSQL 18",
-                    )
-                } else {
-                    self.report_blocking_validation(table, "H36", message, constraint)
-                };
-                Effect {
-                    replacement: safer_form,
-                    ..Effect::scanning(ShareRowExclusive)
-                }
+                self.add_foreign_key(table, constraint, columns, parent)
             }
             // `USING INDEX` adopts an existing index, so nothing is built.
             ConstraintKind::Unique { index: Some(_), .. } => Effect::brief(AccessExclusive),
@@ -100,19 +30,103 @@ impl Analyzer<'_> {
                 Some(index) => self.add_primary_key_using_index(table, index),
                 None => self.add_key_with_new_index(table, constraint),
             },
-            ConstraintKind::Exclude { .. } => {
-                let message = format!(
-                    "The index of an exclusion constraint cannot be built concurrently, so the build blocks reads and writes \
-                     on {table}. Use a new table with the constraint, or a trigger."
-                );
-                let suggested_sql = format!(
-                    "CREATE TABLE {} (LIKE {table} INCLUDING ALL); -- add the constraint, fill in batches, then swap the tables",
-                    table.in_same_schema(identifier::with_suffix(&table.name, "_new"))
-                );
-                self.danger(table, "H44", message, suggested_sql);
-                Effect::scanning(AccessExclusive)
-            }
+            ConstraintKind::Exclude { .. } => self.add_exclusion_constraint(table),
         }
+    }
+
+    fn add_check_constraint(&mut self, table: &Name, constraint: &Constraint) -> Effect {
+        if constraint.not_enforced {
+            let message =
+                        "A NOT ENFORCED constraint checks nothing, and such a CHECK constraint cannot be validated later."
+                            .to_owned();
+            self.add_relation_finding(table, "H34", Severity::Advice, message, String::new());
+            return Effect::brief(AccessExclusive);
+        }
+        if constraint.not_valid {
+            return Effect::brief(AccessExclusive);
+        }
+        let message = format!("Every row of {table} is checked while reads and writes are blocked.");
+        Effect {
+            replacement: self.report_blocking_validation(table, "H33", message, constraint),
+            ..Effect::scanning(AccessExclusive)
+        }
+    }
+
+    fn add_not_null_constraint(&mut self, table: &Name, constraint: &Constraint, column: &str) -> Effect {
+        // No scan is needed if the column is already known to be NOT NULL.
+        let known_not_null = self
+            .catalog
+            .table(table)
+            .is_some_and(|entry| entry.is_not_null(column));
+        if constraint.not_valid || known_not_null {
+            return Effect::brief(AccessExclusive);
+        }
+        let message =
+            format!("{table} is scanned for NULL values in {column} while reads and writes are blocked.");
+        let mut safer_form = self.report_blocking_validation(table, "H21", message, constraint);
+        if self.context.version < 18 {
+            safer_form = Replacement::Unavailable("ADD CONSTRAINT ... NOT NULL requires PostgreSQL 18");
+        }
+        Effect {
+            replacement: safer_form,
+            ..Effect::scanning(AccessExclusive)
+        }
+    }
+
+    fn add_foreign_key(
+        &mut self,
+        table: &Name,
+        constraint: &Constraint,
+        columns: &[String],
+        parent: &Name,
+    ) -> Effect {
+        let parent = self.catalog.resolve(parent);
+        self.lock(&parent, ShareRowExclusive);
+        self.check_foreign_key_index(table, columns);
+        // Before PostgreSQL 18, a partitioned table cannot have a NOT VALID foreign key.
+        let per_partition = self.catalog.partitioned(table) && self.context.fix_version < 18;
+        if constraint.not_valid || constraint.not_enforced {
+            if per_partition && constraint.not_valid && self.context.version < 18 {
+                let message = format!(
+                    "{table} is partitioned and does not support NOT VALID foreign keys before PostgreSQL 18. Add the \
+                             key to each partition as NOT VALID, validate it, then add it to the parent."
+                );
+                let suggested_sql = self.partitioned_foreign_key_sql(table, constraint).join("\n");
+                self.danger(table, "H37", message, suggested_sql);
+            }
+            return Effect::brief(ShareRowExclusive);
+        }
+        let message = format!(
+            "Every row of {table} is checked against {parent} while writes to both tables are blocked; both locks \
+                     first wait for open transactions."
+        );
+        self.scan_for_foreign_key(table, &parent);
+        let safer_form = if per_partition {
+            let suggested_sql = self.partitioned_foreign_key_sql(table, constraint).join("\n");
+            self.danger(table, "H36", message, suggested_sql);
+            Replacement::Unavailable(
+                "partitioned tables do not support NOT VALID foreign keys before PostgreSQL 18",
+            )
+        } else {
+            self.report_blocking_validation(table, "H36", message, constraint)
+        };
+        Effect {
+            replacement: safer_form,
+            ..Effect::scanning(ShareRowExclusive)
+        }
+    }
+
+    fn add_exclusion_constraint(&mut self, table: &Name) -> Effect {
+        let message = format!(
+            "The index of an exclusion constraint cannot be built concurrently, so the build blocks reads and writes \
+                     on {table}. Use a new table with the constraint, or a trigger."
+        );
+        let suggested_sql = format!(
+            "CREATE TABLE {} (LIKE {table} INCLUDING ALL); -- add the constraint, fill in batches, then swap the tables",
+            table.in_same_schema(identifier::with_suffix(&table.name, "_new"))
+        );
+        self.danger(table, "H44", message, suggested_sql);
+        Effect::scanning(AccessExclusive)
     }
 
     /// Reports a constraint that is validated immediately, and returns the NOT VALID alternative.
@@ -211,8 +225,8 @@ impl Analyzer<'_> {
                     .catalog
                     .choose_name(table, &columns.join("_"), "idx", &self.names);
                 let definition = format!("({})", quote_list(columns));
-                // `false` means that the index is not unique.
-                self.partitioned_index_sql(&name, table, false, &columns.join("_"), &definition)
+                let unique = false;
+                self.partitioned_index_sql(&name, table, unique, &columns.join("_"), &definition)
                     .join("\n")
             } else {
                 format!("CREATE INDEX CONCURRENTLY ON {table} ({});", quote_list(columns))
@@ -223,12 +237,8 @@ impl Analyzer<'_> {
 
     /// Analyzes `VALIDATE CONSTRAINT`.
     pub(super) fn validate(&mut self, table: &Name, name: &str) -> Effect {
-        if let Some(Constraint {
-            kind: ConstraintKind::ForeignKey { parent, .. },
-            ..
-        }) = self.catalog.constraint(table, name)
-        {
-            self.lock(&parent.clone(), RowShare);
+        if let Some(parent) = self.referenced_table(table, name) {
+            self.lock(&parent, RowShare);
         }
         // Validation scans the table, but blocks neither reads nor writes.
         Effect::brief(ShareUpdateExclusive)
@@ -236,14 +246,9 @@ impl Analyzer<'_> {
 
     /// Analyzes `DROP CONSTRAINT`. Dropping a foreign key also locks the referenced table.
     pub(super) fn drop_constraint(&mut self, table: &Name, name: &str) -> Effect {
-        let existing = self.catalog.constraint(table, name).cloned();
-        let looks_like_foreign_key =
-            existing.is_none() && (name.ends_with("_fkey") || name.starts_with("fk_"));
-        if let Some(Constraint {
-            kind: ConstraintKind::ForeignKey { parent, .. },
-            ..
-        }) = existing
-        {
+        let is_unknown = self.catalog.constraint(table, name).is_none();
+        let looks_like_foreign_key = is_unknown && (name.ends_with("_fkey") || name.starts_with("fk_"));
+        if let Some(parent) = self.referenced_table(table, name) {
             self.lock(&parent, AccessExclusive);
             let message = format!(
                 "The statement needs ACCESS EXCLUSIVE locks on {table} and {parent}, and blocks reads and writes on both while \
@@ -268,43 +273,46 @@ impl Analyzer<'_> {
     /// Analyzes `ALTER CONSTRAINT`. `enforced` is `None` if the subcommand specifies neither `ENFORCED` nor `NOT
     /// ENFORCED`.
     pub(super) fn alter_constraint(&mut self, table: &Name, name: &str, enforced: Option<bool>) -> Effect {
-        let parent = match self
-            .catalog
-            .constraint(table, name)
-            .map(|existing| &existing.kind)
-        {
-            Some(ConstraintKind::ForeignKey { parent, .. }) => Some(parent.clone()),
-            _ => None,
-        };
         match enforced {
-            Some(true) => {
-                let message = format!(
-                    "Enforcing {name} again checks every row of {table} while reads and writes are blocked. To avoid this, add \
-                     a new constraint as NOT VALID and then validate it."
-                );
-                let existing = self.catalog.constraint(table, name).cloned();
-                let suggested_sql = existing.map_or_else(String::new, |existing| {
-                    let recipe = self.recreate_constraint(table, &existing);
-                    self.statements(table, &recipe).join("\n")
-                });
-                self.danger(table, "H40", message, suggested_sql);
-                if let Some(parent) = parent {
-                    self.lock(&parent, ShareRowExclusive);
-                    self.scan_for_foreign_key(table, &parent);
-                }
-                Effect::scanning(AccessExclusive)
-            }
-            Some(false) => {
-                if let Some(parent) = parent {
-                    self.lock(&parent, AccessExclusive);
-                }
-                let message = format!(
-                    "Constraint {name} is no longer checked, and enforcing it again requires a table scan."
-                );
-                self.add_relation_finding(table, "H40", Severity::Warning, message, String::new());
-                Effect::brief(AccessExclusive)
-            }
+            Some(true) => self.enforce_constraint(table, name),
+            Some(false) => self.stop_enforcing_constraint(table, name),
             None => Effect::brief(AccessExclusive),
+        }
+    }
+
+    fn enforce_constraint(&mut self, table: &Name, name: &str) -> Effect {
+        let message = format!(
+            "Enforcing {name} again checks every row of {table} while reads and writes are blocked. To avoid this, add \
+                     a new constraint as NOT VALID and then validate it."
+        );
+        let existing = self.catalog.constraint(table, name).cloned();
+        let suggested_sql = existing.map_or_else(String::new, |existing| {
+            let recipe = self.recreate_constraint(table, &existing);
+            self.statements(table, &recipe).join("\n")
+        });
+        self.danger(table, "H40", message, suggested_sql);
+        if let Some(parent) = self.referenced_table(table, name) {
+            self.lock(&parent, ShareRowExclusive);
+            self.scan_for_foreign_key(table, &parent);
+        }
+        Effect::scanning(AccessExclusive)
+    }
+
+    fn stop_enforcing_constraint(&mut self, table: &Name, name: &str) -> Effect {
+        if let Some(parent) = self.referenced_table(table, name) {
+            self.lock(&parent, AccessExclusive);
+        }
+        let message =
+            format!("Constraint {name} is no longer checked, and enforcing it again requires a table scan.");
+        self.add_relation_finding(table, "H40", Severity::Warning, message, String::new());
+        Effect::brief(AccessExclusive)
+    }
+
+    /// Returns `None` unless the constraint is a known foreign key.
+    fn referenced_table(&self, table: &Name, constraint_name: &str) -> Option<Name> {
+        match &self.catalog.constraint(table, constraint_name)?.kind {
+            ConstraintKind::ForeignKey { parent, .. } => Some(parent.clone()),
+            _ => None,
         }
     }
 
