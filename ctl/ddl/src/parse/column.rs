@@ -4,7 +4,8 @@
 //! consumes them. `rest` returns the remaining tokens, and `step_over` skips one token or parenthesized group.
 
 use super::cursor::Cursor;
-use crate::model::{Column, Generated, TypeName};
+use super::tokens::SqlToken;
+use crate::model::{Column, Expr, Generated, TypeName};
 
 /// Keywords that start a clause, and thus end a DEFAULT expression. The expression cannot contain a bare NOT, so the
 /// next clause is recognized by its first word.
@@ -31,12 +32,7 @@ impl Cursor<'_, '_> {
     /// Parses a column's name, type and clauses, consuming all remaining tokens.
     pub fn column(&mut self) -> Option<Column> {
         let name = self.ident()?;
-        // The type is omitted if the name is followed by nothing or directly by a clause. See `untyped`.
-        let has_type = !self.done()
-            && !CLAUSE_KEYWORDS
-                .iter()
-                .chain(&["with options"])
-                .any(|word| self.at(word));
+        let has_type = !self.done() && !self.at_any(CLAUSE_KEYWORDS) && !self.at("with options");
         let ty = if has_type { self.type_name()? } else { untyped() };
         let mut column = Column {
             name,
@@ -62,45 +58,9 @@ impl Cursor<'_, '_> {
         if let Some(constraint) = self.column_constraint(&column.name, name) {
             column.constraints.push(constraint);
         } else if self.eat("default") {
-            // The expression consists of its first token and everything up to the next clause.
-            let from_start = self.rest();
-            self.step_over();
-            let tokens_after_first = self.until(CLAUSE_KEYWORDS).len();
-            let consumed = from_start.len() - self.rest().len();
-            debug_assert!(
-                consumed >= tokens_after_first,
-                "the first word is the default's in any case"
-            );
-            // A bare `NULL` ends the default expression, unless it is the expression's first word. A `NULL` after `IS`,
-            // `NOT` or a comma is part of the expression. The search skips the first token, so in `from_start` the
-            // position found is that of the token before the `NULL`.
-            let expr_tokens = match from_start[1..consumed].iter().position(|word| word.is("null")) {
-                Some(before_null)
-                    if !from_start[before_null].is("is")
-                        && !from_start[before_null].is("not")
-                        && from_start[before_null].text != "," =>
-                {
-                    &from_start[..=before_null]
-                }
-                _ => &from_start[..consumed],
-            };
-            column.default = Some(self.expr(expr_tokens));
+            column.default = Some(self.default_expr());
         } else if self.eat("generated") {
-            self.eat_any(&["always as", "by default as"]);
-            if self.eat("identity") {
-                self.parens();
-                column.generated = Some(Generated::Identity);
-            } else {
-                let inner = self.parens();
-                let expr = self.expr(inner);
-                let stored = self.eat("stored");
-                self.eat("virtual");
-                column.generated = Some(if stored {
-                    Generated::Stored(expr)
-                } else {
-                    Generated::Virtual(expr)
-                });
-            }
+            column.generated = Some(self.generated());
         } else if self.eat("collate") {
             column.collation = self.name().map(|name| name.to_string());
         } else if self.eat_any(&["storage", "compression"]) {
@@ -109,6 +69,42 @@ impl Cursor<'_, '_> {
             self.step_over();
         }
     }
+
+    /// Parses the text after DEFAULT. The first token belongs to the expression even if it looks like a clause.
+    fn default_expr(&mut self) -> Expr {
+        let start = self.rest();
+        self.step_over();
+        self.until(CLAUSE_KEYWORDS);
+        self.expr(before_null_clause(self.consumed_since(start)))
+    }
+
+    /// Parses the text after GENERATED.
+    fn generated(&mut self) -> Generated {
+        self.eat_any(&["always as", "by default as"]);
+        if self.eat("identity") {
+            self.parens();
+            return Generated::Identity;
+        }
+        let inner = self.parens();
+        let expr = self.expr(inner);
+        let stored = self.eat("stored");
+        self.eat("virtual");
+        if stored {
+            Generated::Stored(expr)
+        } else {
+            Generated::Virtual(expr)
+        }
+    }
+}
+
+/// Cuts a default expression at a bare `NULL` clause, as in `DEFAULT 0 NULL`.
+fn before_null_clause<'w, 'a>(tokens: &'w [SqlToken<'a>]) -> &'w [SqlToken<'a>] {
+    let Some(null_at) = (1..tokens.len()).find(|at| tokens[*at].is("null")) else {
+        return tokens;
+    };
+    let previous = &tokens[null_at - 1];
+    let is_operand = previous.is("is") || previous.is("not") || previous.text == ",";
+    if is_operand { tokens } else { &tokens[..null_at] }
 }
 
 /// Returns the placeholder type for a column of a partition or typed table, whose type is defined elsewhere.

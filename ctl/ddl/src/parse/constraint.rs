@@ -93,8 +93,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
             ConstraintKind::Check(self.expr(inner))
         } else if self.eat("unique") {
             self.eat_any(&["nulls not distinct", "nulls distinct"]);
-            // The column follows all the tokens consumed so far.
-            insertion.after_tokens = begin.len() - self.rest().len();
+            insertion.after_tokens = self.consumed_since(begin).len();
             self.key_columns_or_index();
             ConstraintKind::Unique { columns, index: None }
         } else if self.eat("primary key") {
@@ -166,7 +165,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         begin: &'w [SqlToken<'a>],
         insertion: Option<ColumnInsertion>,
     ) -> Constraint {
-        let constraint_tokens = &begin[..begin.len() - self.rest().len()];
+        let constraint_tokens = self.consumed_since(begin);
         let mut body = match insertion {
             Some(ColumnInsertion { after_tokens, column }) => {
                 let (head, tail) = constraint_tokens.split_at(after_tokens.min(constraint_tokens.len()));
@@ -193,7 +192,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
                 "inherit",
             ]) {
                 body.push(' ');
-                body.push_str(&self.text(&from_attribute[..from_attribute.len() - self.rest().len()]));
+                body.push_str(&self.text(self.consumed_since(from_attribute)));
             } else if !self.eat("enforced") {
                 break;
             }

@@ -6,7 +6,27 @@
 //! `reads` the tables that they query. A call whose result is unused skips syntax that the analysis does not need.
 
 use super::cursor::Cursor;
-use crate::model::{Body, Name, StatementKind};
+use super::tokens::SqlToken;
+use crate::model::{Body, Column, Constraint, Name, StatementKind};
+
+const TABLE_CONSTRAINT_KEYWORDS: &[&str] = &[
+    "constraint",
+    "check (",
+    "unique",
+    "primary key",
+    "foreign key",
+    "exclude (",
+    "exclude using",
+    "not null",
+];
+
+/// The parenthesized list of CREATE TABLE.
+#[derive(Default)]
+struct TableElements {
+    columns: Vec<Column>,
+    constraints: Vec<Constraint>,
+    like: Vec<Name>,
+}
 
 impl Cursor<'_, '_> {
     /// Parses the text after `CREATE [TEMP] TABLE`.
@@ -22,27 +42,11 @@ impl Cursor<'_, '_> {
         if self.eat("of") {
             self.name();
         }
-        // Each item of the parenthesized list is a `LIKE` clause, a table constraint or a column.
-        let (mut columns, mut constraints, mut like) = (Vec::new(), Vec::new(), Vec::new());
-        let inner = self.parens();
-        for mut part in self.subcursor(inner).list() {
-            const CONSTRAINTS: &[&str] = &[
-                "constraint",
-                "check (",
-                "unique",
-                "primary key",
-                "foreign key",
-                "exclude (",
-                "exclude using",
-            ];
-            if part.eat("like") {
-                like.extend(part.name());
-            } else if CONSTRAINTS.iter().any(|word| part.at(word)) || part.at("not null") {
-                constraints.extend(part.table_constraint());
-            } else {
-                columns.extend(part.column());
-            }
-        }
+        let TableElements {
+            columns,
+            constraints,
+            like,
+        } = self.table_elements();
         // Read the clauses after the list, and step over those that the analysis does not need.
         let mut inherits = Vec::new();
         let mut bound = String::new();
@@ -84,6 +88,21 @@ impl Cursor<'_, '_> {
         })
     }
 
+    fn table_elements(&mut self) -> TableElements {
+        let mut elements = TableElements::default();
+        let inner = self.parens();
+        for mut element in self.subcursor(inner).list() {
+            if element.eat("like") {
+                elements.like.extend(element.name());
+            } else if element.at_any(TABLE_CONSTRAINT_KEYWORDS) {
+                elements.constraints.extend(element.table_constraint());
+            } else {
+                elements.columns.extend(element.column());
+            }
+        }
+        elements
+    }
+
     /// Parses the text after `CREATE [UNIQUE] INDEX`.
     pub fn create_index(&mut self, unique: bool) -> Option<StatementKind> {
         let concurrently = self.eat("concurrently");
@@ -106,12 +125,7 @@ impl Cursor<'_, '_> {
         let mut expressions = Vec::new();
         for mut part in self.subcursor(inner).list() {
             let key_tokens = part.rest();
-            // A key that starts with a name is a column, unless a parenthesis follows and makes it a function call.
-            let is_column = key_tokens.first().is_some_and(super::tokens::SqlToken::is_name)
-                && !key_tokens
-                    .get(1)
-                    .is_some_and(|next| next.is("(") && !key_tokens[0].is("("));
-            if is_column {
+            if is_column_key(key_tokens) {
                 keys.push(part.ident());
             } else {
                 keys.push(None);
@@ -233,4 +247,9 @@ impl Cursor<'_, '_> {
             function: self.name().map(|name| name.name).unwrap_or_default(),
         })
     }
+}
+
+/// Returns whether an index key is a column, as opposed to a function call or a parenthesized expression.
+fn is_column_key(key: &[SqlToken<'_>]) -> bool {
+    key.first().is_some_and(SqlToken::is_name) && !key.get(1).is_some_and(|next| next.is("("))
 }

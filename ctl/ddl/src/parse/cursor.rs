@@ -43,6 +43,11 @@ impl<'w, 'a> Cursor<'w, 'a> {
         self.tokens.get(self.at..).unwrap_or_default()
     }
 
+    /// Returns the tokens that were consumed since `rest` returned `start`.
+    pub fn consumed_since(&self, start: &'w [SqlToken<'a>]) -> &'w [SqlToken<'a>] {
+        &start[..start.len() - self.rest().len()]
+    }
+
     pub fn next(&mut self) -> Option<&'w SqlToken<'a>> {
         let token = self.tokens.get(self.at);
         self.at += usize::from(token.is_some());
@@ -56,6 +61,10 @@ impl<'w, 'a> Cursor<'w, 'a> {
                 .get(self.at + ahead)
                 .is_some_and(|next| next.is(token))
         })
+    }
+
+    pub fn at_any(&self, alternatives: &[&str]) -> bool {
+        alternatives.iter().any(|tokens| self.at(tokens))
     }
 
     /// Consumes the space-separated sequence if it comes next.

@@ -4,6 +4,10 @@
 //! also consumes them. `until` consumes the tokens before a keyword, and `parens` consumes a parenthesized group.
 //! `rest` returns the remaining tokens, and `text` returns the SQL of some tokens.
 
+mod current_time;
+
+pub use current_time::pin_current_time;
+
 use super::cursor::Cursor;
 use super::syntax;
 use crate::model::{Expr, quote, quote_list};
@@ -162,11 +166,10 @@ pub fn update_parts(sql: &str) -> Option<UpdateParts> {
     if !cursor.eat("update") {
         return None;
     }
-    let at_table = cursor;
+    let table_start = cursor.rest();
     cursor.eat("only");
     cursor.name()?;
-    // The table reference consists of the tokens that were consumed since `UPDATE`.
-    let table_sql = cursor.text(&at_table.rest()[..at_table.rest().len() - cursor.rest().len()]);
+    let table_sql = cursor.text(cursor.consumed_since(table_start));
     if !cursor.eat("set") {
         return None;
     }
@@ -205,75 +208,6 @@ pub fn update_parts(sql: &str) -> Option<UpdateParts> {
             .iter()
             .any(|word| word.is("select") || word.is("table") || word.is("values")),
     })
-}
-
-/// Functions and keywords that return the start time of the transaction or statement, each with the cast to its result
-/// type.
-const CURRENT_TIME_FUNCTIONS: [(&str, &str); 8] = [
-    ("now", ""),
-    ("transaction_timestamp", ""),
-    ("statement_timestamp", ""),
-    ("current_timestamp", ""),
-    ("localtimestamp", "::timestamp"),
-    ("current_date", "::date"),
-    ("current_time", "::timetz"),
-    ("localtime", "::time"),
-];
-
-/// Replaces every reference to the current time in a fragment of an UPDATE with the expression `start_time`. For
-/// example, `now()` becomes `(start_time)`, and `current_date` becomes `(start_time::date)`.
-#[must_use]
-pub fn pin_current_time(part: &str, start_time: &str) -> String {
-    let prefix = "SELECT ";
-    let sql = format!("{prefix}{part}");
-    // A SET list such as `a = 1, b = 2` also parses as a select list of comparisons.
-    let Ok(tokens) = syntax::tokens(&sql) else {
-        return part.to_owned();
-    };
-    let mut out = String::new();
-    // The byte offset in `sql` up to which the text has been handled. The text between references is copied.
-    let mut copied_to = prefix.len();
-    for (index, word) in tokens.iter().enumerate() {
-        let time_function = CURRENT_TIME_FUNCTIONS.iter().find(|(name, _)| word.is(name));
-        let token_ahead_is =
-            |ahead: usize, what: &str| tokens.get(index + ahead).is_some_and(|next| next.is(what));
-        let has_parentheses = token_ahead_is(1, "(");
-        // The first three entries are functions and need parentheses. The others are keywords.
-        let is_function = CURRENT_TIME_FUNCTIONS[..3].iter().any(|(name, _)| word.is(name));
-        let Some((_, cast)) = time_function.filter(|_| has_parentheses || !is_function) else {
-            continue;
-        };
-        // A `pg_catalog.` qualifier is replaced too. With any other qualifier, the name means something else.
-        let has_schema = index >= 2 && tokens[index - 1].is(".");
-        if has_schema && !tokens[index - 2].is("pg_catalog") {
-            continue;
-        }
-        let start = if has_schema {
-            tokens[index - 2].start
-        } else {
-            word.start
-        };
-        // Find the end of the reference. A precision, as in `current_timestamp(3)`, moves into the cast.
-        let (end, cast_with_precision) = match (has_parentheses, tokens.get(index + 2), tokens.get(index + 3))
-        {
-            (true, Some(paren), _) if paren.is(")") => (paren.end(), String::new()),
-            (true, Some(digits), Some(paren)) if paren.is(")") => {
-                let kind = if cast.is_empty() { "::timestamptz" } else { cast };
-                (paren.end(), format!("{kind}({})", digits.text))
-            }
-            _ => (word.end(), String::new()),
-        };
-        let cast = if cast_with_precision.is_empty() {
-            cast
-        } else {
-            cast_with_precision.as_str()
-        };
-        out.push_str(sql.get(copied_to..start).unwrap_or_default());
-        out.push_str(&format!("({start_time}{cast})"));
-        copied_to = end;
-    }
-    out.push_str(sql.get(copied_to..).unwrap_or_default());
-    out
 }
 
 /// Returns the columns on the left of each `=`, which may be written as `a`, `a[1]`, `a.part` or `(a, b)`.

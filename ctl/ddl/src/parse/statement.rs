@@ -9,6 +9,35 @@ use super::cursor::Cursor;
 use super::tokens::SqlToken;
 use crate::model::{AlteredKind, DroppedKind, IndexAction, ReindexTarget, StatementKind};
 
+const DROPPED_KINDS: &[(&str, DroppedKind)] = &[
+    ("table", DroppedKind::Table),
+    ("foreign table", DroppedKind::ForeignTable),
+    ("view", DroppedKind::View),
+    ("materialized view", DroppedKind::MaterializedView),
+    ("index", DroppedKind::Index),
+    ("sequence", DroppedKind::Sequence),
+    ("type", DroppedKind::Type),
+    ("domain", DroppedKind::Domain),
+    ("function", DroppedKind::Function),
+    ("procedure", DroppedKind::Function),
+    ("aggregate", DroppedKind::Function),
+    ("routine", DroppedKind::Function),
+    ("schema", DroppedKind::Schema),
+    ("publication", DroppedKind::Publication),
+    ("access method", DroppedKind::Other),
+    ("cast", DroppedKind::Other),
+    ("collation", DroppedKind::Other),
+    ("conversion", DroppedKind::Other),
+    ("extension", DroppedKind::Other),
+    ("foreign data wrapper", DroppedKind::Other),
+    ("language", DroppedKind::Other),
+    ("procedural language", DroppedKind::Other),
+    ("operator", DroppedKind::Other),
+    ("server", DroppedKind::Other),
+    ("text search", DroppedKind::Other),
+    ("transform", DroppedKind::Other),
+];
+
 /// Builds the model of one statement. A statement that is not known to affect relations becomes
 /// [`StatementKind::Other`].
 pub fn read(sql: &str, tokens: &[SqlToken<'_>]) -> StatementKind {
@@ -216,34 +245,6 @@ impl Cursor<'_, '_> {
         if self.eat("owned") {
             return Some(StatementKind::Opaque { what: "DROP OWNED" });
         }
-        const KINDS: &[(&str, DroppedKind)] = &[
-            ("table", DroppedKind::Table),
-            ("foreign table", DroppedKind::ForeignTable),
-            ("view", DroppedKind::View),
-            ("materialized view", DroppedKind::MaterializedView),
-            ("index", DroppedKind::Index),
-            ("sequence", DroppedKind::Sequence),
-            ("type", DroppedKind::Type),
-            ("domain", DroppedKind::Domain),
-            ("function", DroppedKind::Function),
-            ("procedure", DroppedKind::Function),
-            ("aggregate", DroppedKind::Function),
-            ("routine", DroppedKind::Function),
-            ("schema", DroppedKind::Schema),
-            ("publication", DroppedKind::Publication),
-            ("access method", DroppedKind::Other),
-            ("cast", DroppedKind::Other),
-            ("collation", DroppedKind::Other),
-            ("conversion", DroppedKind::Other),
-            ("extension", DroppedKind::Other),
-            ("foreign data wrapper", DroppedKind::Other),
-            ("language", DroppedKind::Other),
-            ("procedural language", DroppedKind::Other),
-            ("operator", DroppedKind::Other),
-            ("server", DroppedKind::Other),
-            ("text search", DroppedKind::Other),
-            ("transform", DroppedKind::Other),
-        ];
         for (word, what) in [
             ("trigger", "DROP TRIGGER"),
             ("policy", "DROP POLICY"),
@@ -253,8 +254,7 @@ impl Cursor<'_, '_> {
                 return self.on_table(what);
             }
         }
-        // Consume the first matching keyword, and take its kind.
-        let kind = KINDS.iter().find(|(word, _)| self.eat(word))?.1;
+        let (_, kind) = *DROPPED_KINDS.iter().find(|(keywords, _)| self.eat(keywords))?;
         let concurrently = self.eat("concurrently");
         let if_exists = self.eat("if exists");
         let names = self.names();
@@ -270,25 +270,7 @@ impl Cursor<'_, '_> {
     /// Parses commands other than queries, CREATE, ALTER and DROP.
     fn utility(&mut self) -> Option<StatementKind> {
         if self.eat("reindex") {
-            let options = self.parens();
-            let target = if self.eat("index") {
-                ReindexTarget::Index
-            } else if self.eat("table") {
-                ReindexTarget::Table
-            } else if self.eat("schema") {
-                ReindexTarget::Schema
-            } else {
-                // Skip the keyword `DATABASE` or `SYSTEM`.
-                self.next();
-                ReindexTarget::Database
-            };
-            // `CONCURRENTLY` may be a keyword or an option in parentheses.
-            let concurrently = self.eat("concurrently") | options.iter().any(|word| word.is("concurrently"));
-            return Some(StatementKind::Reindex {
-                target,
-                name: self.name(),
-                concurrently,
-            });
+            return Some(self.reindex());
         }
         if self.eat("cluster") {
             self.parens();
@@ -300,22 +282,7 @@ impl Cursor<'_, '_> {
             return Some(self.repack("REPACK", concurrently));
         }
         if self.eat("vacuum") {
-            let mut full = self.has_option(&["full"]);
-            while self.at("full")
-                || self.at("freeze")
-                || self.at("verbose")
-                || self.at("analyze")
-                || self.at("analyse")
-            {
-                // Only FULL matters. For any other option, `next` consumes the keyword. The loop condition guarantees
-                // that there is one, so `is_none` is false and leaves `full` unchanged.
-                full |= self.eat("full") || self.next().is_none();
-            }
-            return Some(if full {
-                self.repack("VACUUM FULL", false)
-            } else {
-                StatementKind::Vacuum { tables: self.names() }
-            });
+            return Some(self.vacuum());
         }
         if self.eat_any(&["analyze", "analyse"]) {
             self.parens();
@@ -338,22 +305,61 @@ impl Cursor<'_, '_> {
             });
         }
         if self.eat("lock") {
-            self.eat("table");
-            let tables = self.names();
-            let mode = if self.eat("in") {
-                let words = self.until(&["mode"]);
-                words
-                    .iter()
-                    .map(|word| word.folded.clone())
-                    .collect::<Vec<_>>()
-                    .join(" ")
-            } else {
-                "access exclusive".to_owned()
-            };
-            return Some(StatementKind::LockTable { tables, mode });
+            return Some(self.lock_table());
         }
-        // What remains is transaction control, SET, COMMENT, GRANT and the like.
         self.session()
+    }
+
+    /// Parses the text after REINDEX.
+    fn reindex(&mut self) -> StatementKind {
+        let options = self.parens();
+        let target = if self.eat("index") {
+            ReindexTarget::Index
+        } else if self.eat("table") {
+            ReindexTarget::Table
+        } else if self.eat("schema") {
+            ReindexTarget::Schema
+        } else {
+            // Skip the keyword `DATABASE` or `SYSTEM`.
+            self.next();
+            ReindexTarget::Database
+        };
+        let concurrently = self.eat("concurrently") || options.iter().any(|word| word.is("concurrently"));
+        StatementKind::Reindex {
+            target,
+            name: self.name(),
+            concurrently,
+        }
+    }
+
+    /// Parses the text after VACUUM.
+    fn vacuum(&mut self) -> StatementKind {
+        let mut full = self.has_option(&["full"]);
+        loop {
+            if self.eat("full") {
+                full = true;
+            } else if !self.eat_any(&["freeze", "verbose", "analyze", "analyse"]) {
+                break;
+            }
+        }
+        if full {
+            self.repack("VACUUM FULL", false)
+        } else {
+            StatementKind::Vacuum { tables: self.names() }
+        }
+    }
+
+    /// Parses the text after LOCK.
+    fn lock_table(&mut self) -> StatementKind {
+        self.eat("table");
+        let tables = self.names();
+        let mode = if self.eat("in") {
+            let words = self.until(&["mode"]);
+            Vec::from_iter(words.iter().map(|word| word.folded.as_str())).join(" ")
+        } else {
+            "access exclusive".to_owned()
+        };
+        StatementKind::LockTable { tables, mode }
     }
 
     /// Parses the table list of a command that rewrites whole tables: CLUSTER, REPACK or VACUUM FULL. Only REPACK can

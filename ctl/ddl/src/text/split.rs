@@ -41,6 +41,7 @@ pub fn split(script: &str) -> Vec<Segment<'_>> {
         script,
         at: 0,
         line: 1,
+        open: None,
         segments: Vec::new(),
         comments: Vec::new(),
     }
@@ -52,9 +53,13 @@ struct Splitter<'a> {
     /// The byte offset of the next character.
     at: usize,
     line: usize,
+    open: Option<OpenStatement>,
     segments: Vec<Segment<'a>>,
     comments: Vec<Comment<'a>>,
 }
+
+/// Describes a token or comment that the script does not close.
+struct Unterminated(&'static str);
 
 /// The state of the statement that is being scanned.
 #[derive(Default)]
@@ -94,104 +99,96 @@ impl<'a> Splitter<'a> {
             .map_or(self.script.len(), |end| self.at + end)
     }
 
-    /// Scans the whole script. Each iteration consumes whitespace, a comment, a meta-command, a semicolon or one token.
-    /// `current` is the statement that has begun but not yet ended.
     fn run(mut self) -> Vec<Segment<'a>> {
-        let mut current: Option<OpenStatement> = None;
         while self.at < self.script.len() {
-            let byte = self.byte(0);
-            if is_space(char::from(byte)) {
-                self.advance_to(self.at + 1);
-                continue;
+            if let Err(Unterminated(what)) = self.consume_next() {
+                return self.finish_unterminated(what);
             }
-            if byte == b'-' && self.byte(1) == b'-' {
-                let end = self.line_end();
-                self.comment(self.at + 2, end, current.is_some());
-                self.advance_to(end);
-                continue;
-            }
-            if byte == b'/' && self.byte(1) == b'*' {
-                match self.block_comment_end() {
-                    Some(end) => {
-                        self.comment(self.at + 2, end - 2, current.is_some());
-                        self.advance_to(end);
-                    }
-                    None => return self.finish_unterminated("comment", current),
-                }
-                continue;
-            }
-            // A backslash starts a psql meta-command, which also ends the open statement.
-            if byte == b'\\' {
-                if let Some(done) = current.take() {
-                    self.finish_statement(done, self.at, self.at);
-                }
-                self.consume_meta_command();
-                continue;
-            }
-            // A semicolon ends the statement unless it is inside parentheses or a function body.
-            if byte == b';' {
-                match current.take() {
-                    Some(open) if open.parens > 0 || open.block_depth > 0 => {
-                        self.advance_to(self.at + 1);
-                        current = Some(open);
-                    }
-                    Some(done) => {
-                        let end = self.at;
-                        self.advance_to(end + 1);
-                        let has_data_rows = copies_from_stdin(&done.copy_words);
-                        self.finish_statement(done, end, end + 1);
-                        if has_data_rows {
-                            self.skip_rows();
-                        }
-                    }
-                    None => self.advance_to(self.at + 1),
-                }
-                continue;
-            }
-            // Any other byte starts or continues a statement. Consume one token.
-            let open = current.get_or_insert_with(|| OpenStatement {
-                start: self.at,
-                line: self.line,
-                ..OpenStatement::default()
-            });
-            match byte {
-                b'(' => open.parens += 1,
-                b')' => open.parens = open.parens.saturating_sub(1),
-                _ => {}
-            }
-            let end = match byte {
-                b'\'' => match quoted_len(self.rest(), b'\'', self.has_backslash_escapes()) {
-                    Some(length) => self.at + length,
-                    None => return self.finish_unterminated("quoted string", current),
-                },
-                // Backslash escapes never apply in an identifier.
-                b'"' => match quoted_len(self.rest(), b'"', false) {
-                    Some(length) => self.at + length,
-                    None => return self.finish_unterminated("quoted identifier", current),
-                },
-                b'$' if !self.follows_word() => match dollar_quoted(self.rest()) {
-                    Dollar::Quoted(length) => self.at + length,
-                    Dollar::Unterminated => return self.finish_unterminated("dollar-quoted string", current),
-                    Dollar::None => self.at + 1,
-                },
-                byte if is_word_byte(byte) => {
-                    let length = self
-                        .rest()
-                        .bytes()
-                        .take_while(|byte| is_word_byte(*byte) || *byte == b'$')
-                        .count();
-                    track_word(open, &self.rest()[..length]);
-                    self.at + length
-                }
-                _ => self.at + 1,
-            };
-            self.advance_to(end);
         }
-        if let Some(last) = current {
-            let end = self.script.len();
-            self.finish_statement(last, end, end);
-        }
+        self.finish_without_semicolon();
         self.segments
+    }
+
+    fn consume_next(&mut self) -> Result<(), Unterminated> {
+        match (self.byte(0), self.byte(1)) {
+            (byte, _) if is_space(char::from(byte)) => self.advance_to(self.at + 1),
+            (b'-', b'-') => {
+                let end = self.line_end();
+                self.comment(self.at + 2, end);
+                self.advance_to(end);
+            }
+            (b'/', b'*') => {
+                let end = self.block_comment_end().ok_or(Unterminated("comment"))?;
+                self.comment(self.at + 2, end - 2);
+                self.advance_to(end);
+            }
+            (b'\\', _) => {
+                self.finish_without_semicolon();
+                self.consume_meta_command();
+            }
+            (b';', _) => self.consume_semicolon(),
+            _ => self.consume_token()?,
+        }
+        Ok(())
+    }
+
+    /// Ends the open statement, unless the semicolon is inside parentheses or a function body.
+    fn consume_semicolon(&mut self) {
+        let semicolon = self.at;
+        self.advance_to(semicolon + 1);
+        let Some(done) = self
+            .open
+            .take_if(|open| open.parens == 0 && open.block_depth == 0)
+        else {
+            return;
+        };
+        let has_data_rows = copies_from_stdin(&done.copy_words);
+        self.finish_statement(done, semicolon, semicolon + 1);
+        if has_data_rows {
+            self.skip_rows();
+        }
+    }
+
+    /// Consumes a token that starts or continues a statement.
+    fn consume_token(&mut self) -> Result<(), Unterminated> {
+        let length = self.token_len()?;
+        let (first_byte, rest) = (self.byte(0), self.rest());
+        let open = self.open.get_or_insert_with(|| OpenStatement {
+            start: self.at,
+            line: self.line,
+            ..OpenStatement::default()
+        });
+        match first_byte {
+            b'(' => open.parens += 1,
+            b')' => open.parens = open.parens.saturating_sub(1),
+            byte if is_word_byte(byte) => track_word(open, &rest[..length]),
+            _ => {}
+        }
+        self.advance_to(self.at + length);
+        Ok(())
+    }
+
+    fn token_len(&self) -> Result<usize, Unterminated> {
+        let rest = self.rest();
+        match self.byte(0) {
+            b'\'' => {
+                quoted_len(rest, b'\'', self.has_backslash_escapes()).ok_or(Unterminated("quoted string"))
+            }
+            // Backslash escapes never apply in an identifier.
+            b'"' => quoted_len(rest, b'"', false).ok_or(Unterminated("quoted identifier")),
+            b'$' if !self.follows_word() => match dollar_quoted(rest) {
+                Dollar::Quoted(length) => Ok(length),
+                Dollar::Unterminated => Err(Unterminated("dollar-quoted string")),
+                Dollar::None => Ok(1),
+            },
+            byte if is_word_byte(byte) => {
+                let word = rest
+                    .bytes()
+                    .take_while(|byte| is_word_byte(*byte) || *byte == b'$');
+                Ok(word.count())
+            }
+            _ => Ok(1),
+        }
     }
 
     /// Returns whether the string that starts here is an `E'...'` string, with backslash escapes.
@@ -210,13 +207,13 @@ impl<'a> Splitter<'a> {
     }
 
     /// Records the comment whose text is between the offsets `from` and `to`.
-    fn comment(&mut self, from: usize, to: usize, in_statement: bool) {
+    fn comment(&mut self, from: usize, to: usize) {
         let comment = Comment {
             line: self.line,
             text: self.script.get(from..to).unwrap_or_default().trim(),
         };
         // A comment on the same line as the end of a statement belongs to that statement.
-        if !in_statement
+        if self.open.is_none()
             && self.comments.is_empty()
             && let Some(last) = self.segments.last_mut()
             && !self.script[last.end.min(self.at)..self.at].contains(NEWLINE)
@@ -248,6 +245,12 @@ impl<'a> Splitter<'a> {
             }
         }
         None
+    }
+
+    fn finish_without_semicolon(&mut self) {
+        if let Some(done) = self.open.take() {
+            self.finish_statement(done, self.at, self.at);
+        }
     }
 
     /// Adds a completed statement. Its text stops at `text_end`, and `end` also includes the semicolon, if any.
@@ -299,9 +302,9 @@ impl<'a> Splitter<'a> {
     }
 
     /// Adds the rest of the script as one unterminated segment, and returns all segments.
-    fn finish_unterminated(mut self, what: &'static str, current: Option<OpenStatement>) -> Vec<Segment<'a>> {
+    fn finish_unterminated(mut self, what: &'static str) -> Vec<Segment<'a>> {
         let line = self.line;
-        let start = current.map_or(self.at, |current| current.start);
+        let start = self.open.as_ref().map_or(self.at, |open| open.start);
         self.segments.push(Segment {
             line,
             start,
