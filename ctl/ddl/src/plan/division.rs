@@ -1,7 +1,7 @@
 //! Decides which statements of a transaction run in their online form. See `separable` for the rules.
 
 use super::online::{self, OnlineForm};
-use super::transactions::{Rejection, Scope, Transaction};
+use super::transactions::{Rejection, Scope, Source, Transaction};
 use super::{effects, separable};
 use crate::analysis::LockMode;
 use crate::batches::split_update;
@@ -9,6 +9,7 @@ use crate::catalog::{Catalog, Kind};
 use crate::lint::{AnalyzedStatement, Session};
 use crate::model::{Name, Statement, StatementKind, quote};
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// How one statement runs.
 #[derive(Default)]
@@ -33,72 +34,124 @@ pub fn divide(
     if transaction.scope == Scope::Explicit {
         return Ok(placements);
     }
-    // The statements in `leading..trailing` stay together.
-    let (mut leading, mut trailing) = (0, 0);
-    let mut held = BTreeMap::new();
+    let may_batch = !as_written && transaction.scope == Scope::Implicit;
+    let (mut undivided_start, mut undivided_end) = (0, 0);
+    let mut leading_locks = BTreeMap::new();
     session.start_step(false);
     for (at, source) in sources.iter().enumerate() {
         let (statement, earlier, later) = (&source.statement, &sources[..at], &sources[at + 1..]);
         let analyzed = session.analyze(statement.clone(), &source.comments, &catalog);
-        let mut form = rewritten(&analyzed, &catalog).filter(|_| !as_written);
-        form = form.or_else(|| online::standalone(statement, later, &catalog));
-        let mut is_separable = separable::may_commit_early(statement, later, &catalog)
-            || (form.is_some()
-                && later
-                    .iter()
-                    .all(|later| effects::is_version_update(&later.statement.kind)));
-        if leading == at
-            && !as_written
-            && transaction.scope == Scope::Implicit
-            && is_batch_candidate(&statement.kind)
-        {
-            if separable::may_batch_between(earlier, later) {
-                form = online::batched(statement, &catalog).map_err(|reason| (statement.line, reason))?;
-                is_separable = form.is_some();
-                placements[at].note = unbatched_note(statement, &catalog);
-            } else {
-                let line = statement.line;
-                placements[at].note = Some(format!(
-                    "line {line} is not batched: later statements may rely on it"
-                ));
-            }
+        let rewritten_form = rewritten(&analyzed, &catalog).filter(|_| !as_written);
+        let mut candidate = Candidate::new(statement, rewritten_form, later, &catalog);
+        let earlier_are_leading = at == undivided_start;
+        if earlier_are_leading && may_batch && is_batch_candidate(&statement.kind) {
+            candidate.try_batches(statement, earlier, later, &catalog)?;
         }
-        if leading < at
-            && !as_written
-            && let Some(column) = separable::overwritten_default(&sources[leading].statement, statement)
-        {
-            placements[at].note = Some(format!(
-                "line {} is not batched: after the new default in line {}, only an update with WHERE {} IS NULL can be",
-                statement.line,
-                sources[leading].statement.line,
-                quote(column)
-            ));
+        if !earlier_are_leading && !as_written {
+            candidate.note = overwritten_default_note(&sources[undivided_start].statement, statement);
         }
-        if leading == at && is_separable {
-            leading += 1;
-            hold_locks(&mut held, &analyzed, &catalog);
+        if earlier_are_leading && candidate.may_commit_early {
+            undivided_start += 1;
+            hold_locks(&mut leading_locks, &analyzed, &catalog);
         } else if !separable::may_commit_late(statement, earlier, &catalog) {
-            trailing = at + 1;
+            undivided_end = at + 1;
         }
-        placements[at].online = form;
+        placements[at].online = candidate.form;
+        placements[at].note = candidate.note;
         super::steps::advance(&mut catalog, &statement.kind);
     }
-    for at in leading..trailing {
+    if undivided_start < undivided_end {
+        keep_together(
+            &mut placements,
+            sources,
+            undivided_start..undivided_end,
+            leading_locks,
+        );
+    }
+    Ok(placements)
+}
+
+/// How a statement runs unless it must stay in a transaction with others.
+struct Candidate {
+    form: Option<OnlineForm>,
+    may_commit_early: bool,
+    note: Option<String>,
+}
+
+impl Candidate {
+    fn new(
+        statement: &Statement,
+        rewritten_form: Option<OnlineForm>,
+        later: &[Source],
+        catalog: &Catalog,
+    ) -> Candidate {
+        let form = rewritten_form.or_else(|| online::standalone(statement, later, catalog));
+        let is_last_change = later
+            .iter()
+            .all(|later| effects::is_version_update(&later.statement.kind));
+        let may_commit_early =
+            separable::may_commit_early(statement, later, catalog) || (form.is_some() && is_last_change);
+        Candidate {
+            form,
+            may_commit_early,
+            note: None,
+        }
+    }
+
+    /// Switches to the batched form of `update`, or notes why it has none.
+    fn try_batches(
+        &mut self,
+        update: &Statement,
+        earlier: &[Source],
+        later: &[Source],
+        catalog: &Catalog,
+    ) -> Result<(), Rejection> {
+        let line = update.line;
+        if !separable::may_batch_between(earlier, later) {
+            self.note = Some(format!(
+                "line {line} is not batched: later statements may rely on it"
+            ));
+            return Ok(());
+        }
+        self.form = online::batched(update, catalog).map_err(|reason| (line, reason))?;
+        self.may_commit_early = self.form.is_some();
+        self.note = unbatched_note(update, catalog);
+        Ok(())
+    }
+}
+
+/// Makes the `undivided` statements run as written. If an earlier step commits, they take `leading_locks` again.
+fn keep_together(
+    placements: &mut [Placement],
+    sources: &[Source],
+    undivided: Range<usize>,
+    leading_locks: BTreeMap<Name, LockMode>,
+) {
+    let first = undivided.start;
+    for at in undivided {
         if placements[at].online.take().is_some() {
             placements[at].note = Some(format!(
                 "line {} runs as written: line {} is not known to be safe to commit separately",
-                sources[at].statement.line, sources[leading].statement.line
+                sources[at].statement.line, sources[first].statement.line
             ));
         }
     }
-    if leading < trailing
-        && placements[..leading]
-            .iter()
-            .any(|placement| placement.online.is_some())
+    if placements[..first]
+        .iter()
+        .any(|placement| placement.online.is_some())
     {
-        placements[leading].relock = held;
+        placements[first].relock = leading_locks;
     }
-    Ok(placements)
+}
+
+fn overwritten_default_note(earlier: &Statement, update: &Statement) -> Option<String> {
+    let column = separable::overwritten_default(earlier, update)?;
+    Some(format!(
+        "line {} is not batched: after the new default in line {}, only an update with WHERE {} IS NULL can be",
+        update.line,
+        earlier.line,
+        quote(column)
+    ))
 }
 
 fn is_batch_candidate(kind: &StatementKind) -> bool {

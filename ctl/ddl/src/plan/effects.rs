@@ -114,14 +114,9 @@ pub fn shares_session_state(statement: &Statement, later: &Statement, catalog: &
         | StatementKind::Insert { .. }
         | StatementKind::Update { .. }
         | StatementKind::Delete { .. } => {
-            let mut called = words.0.split(' ').filter_map(|word| catalog.functions.get(word));
             words.has_any(&SESSION_WORDS)
-                || (is_opaque(&statement.kind) && words.0.matches(" set ").count() > assignments(&words))
-                || called.any(|function| {
-                    SESSION_WORDS
-                        .iter()
-                        .any(|phrase| phrase.split(' ').all(|word| function.body.words.contains(word)))
-                })
+                || (is_opaque(&statement.kind) && has_set_command(&words))
+                || calls_function_with_session_state(&words, catalog)
         }
         _ => {
             is_temporary(&words)
@@ -130,16 +125,26 @@ pub fn shares_session_state(statement: &Statement, later: &Statement, catalog: &
     }
 }
 
-/// Counts the occurrences of `SET` that belong to another command.
-fn assignments(words: &Words) -> usize {
-    let phrases = [
+fn calls_function_with_session_state(words: &Words, catalog: &Catalog) -> bool {
+    let mut called = words.0.split(' ').filter_map(|word| catalog.functions.get(word));
+    called.any(|function| {
+        SESSION_WORDS
+            .iter()
+            .any(|phrase| phrase.split(' ').all(|word| function.body.words.contains(word)))
+    })
+}
+
+/// Returns whether `SET` occurs more often than other commands account for.
+fn has_set_command(words: &Words) -> bool {
+    let count = |phrase: &str| words.0.matches(phrase).count();
+    let other_uses = [
         " update ",
         " set default ",
         " set not null ",
         " set null ",
         " set data ",
     ];
-    phrases.iter().map(|phrase| words.0.matches(phrase).count()).sum()
+    count(" set ") > other_uses.into_iter().map(count).sum::<usize>()
 }
 
 /// Returns whether a statement creates or names a temporary object.
@@ -167,28 +172,33 @@ pub fn removes_source(copy: &Statement, later: &StatementKind) -> bool {
         _ => return false,
     };
     let words = Words::of(copy);
-    // A column that occurs only as the target of an update is not read.
-    let reads_column = |column: &String| match update_parts(&copy.sql) {
-        Some(update) if update.columns.contains(column) => {
-            update
-                .combined_expr
-                .names
-                .iter()
-                .filter(|name| *name == column)
-                .count()
-                > 1
-        }
-        _ => words.has(column),
-    };
     let is_read = |table: &Name| Some(table) != target && words.has(&table.name);
+    let drops_read_column = |action: &TableAction| match action {
+        TableAction::DropColumn { column, .. } => reads_column(copy, &words, column),
+        _ => false,
+    };
     match later {
-        StatementKind::AlterTable { table, parts, .. } => parts.iter().any(|part| {
-            matches!(&part.action, TableAction::DropColumn { column, .. } if reads_column(column) && words.has(&table.name))
-        }),
-        StatementKind::Drop { kind: DroppedKind::Table, names: tables, .. } | StatementKind::Truncate { tables, .. } => {
-            tables.iter().any(is_read)
+        StatementKind::AlterTable { table, parts, .. } => {
+            words.has(&table.name) && parts.iter().any(|part| drops_read_column(&part.action))
         }
+        StatementKind::Drop {
+            kind: DroppedKind::Table,
+            names: tables,
+            ..
+        }
+        | StatementKind::Truncate { tables, .. } => tables.iter().any(is_read),
         StatementKind::Delete { table, .. } => is_read(table),
         _ => false,
+    }
+}
+
+/// A column that occurs only as the target of an update is not read.
+fn reads_column(statement: &Statement, words: &Words, column: &str) -> bool {
+    match update_parts(&statement.sql) {
+        Some(update) if update.columns.iter().any(|target| target == column) => {
+            let names = &update.combined_expr.names;
+            names.iter().filter(|name| *name == column).count() > 1
+        }
+        _ => words.has(column),
     }
 }

@@ -6,7 +6,7 @@ use super::separable::{is_inert, updates_only_nulls};
 use super::transactions::{Scope, Source, Transaction};
 use crate::catalog::Catalog;
 use crate::model::{
-    AlteredKind, ConstraintKind, Name, Statement, StatementKind, TableAction, TablePart, quote,
+    AlteredKind, Constraint, ConstraintKind, Name, Statement, StatementKind, TableAction, TablePart, quote,
 };
 use crate::parse::{script, update_parts};
 
@@ -73,69 +73,113 @@ pub fn replace_constraints(transaction: &Transaction, catalog: &Catalog) -> Opti
         .iter()
         .take_while(|it| replaces_constraints(it, catalog))
         .count();
-    let (mut added, mut dropped, mut renamed) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut added_names, mut dropped_names) = (Vec::new(), Vec::new());
-    let mut is_reordered = false;
-    for source in &sources[start..start + length] {
-        let (table, parts) = altered(source)?;
-        let key = |name: &str| (catalog.resolve(table), name.to_owned());
-        for part in parts {
-            match &part.action {
-                TableAction::DropConstraint { name, .. } if !added_names.contains(&key(name)) => {
-                    dropped_names.push(key(name));
-                    dropped.push(alter(source, table, &part.sql)?);
-                }
-                TableAction::AddConstraint(constraint) => {
-                    let name = constraint.name.as_deref()?;
-                    let mut first_name = name.to_owned();
-                    if dropped_names.contains(&key(name)) {
-                        first_name = format!("pgctl_new_{name}");
-                        while first_name.len() > NAME_BYTES {
-                            first_name.pop();
-                        }
-                        let rename = format!("RENAME CONSTRAINT {} TO {}", quote(&first_name), quote(name));
-                        renamed.push(alter(source, table, &rename)?);
-                    }
-                    let is_taken = catalog.constraint(&catalog.resolve(table), &first_name).is_some();
-                    if is_taken || added_names.contains(&key(&first_name)) {
-                        return None;
-                    }
-                    added_names.extend([key(name), key(&first_name)]);
-                    let add = format!("ADD CONSTRAINT {} {}", quote(&first_name), constraint.body);
-                    added.push(alter(source, table, &add)?);
-                    is_reordered |= !dropped.is_empty();
-                }
-                _ => return None,
-            }
-        }
+    let end = start + length;
+    let mut swap = ConstraintSwap::default();
+    for source in &sources[start..end] {
+        swap.add_statement(source, catalog)?;
     }
-    let last_added = start + added.len().checked_sub(1).filter(|_| is_reordered)?;
+    if !swap.adds_after_drop {
+        return None;
+    }
+    let last_added = start + swap.adds.len() - 1;
     let rearranged = Transaction {
         scope: transaction.scope,
         sources: [
             &sources[..start],
-            &added,
-            &dropped,
-            &renamed,
-            &sources[start + length..],
+            &swap.adds,
+            &swap.drops,
+            &swap.renames,
+            &sources[end..],
         ]
         .concat(),
     };
     Some((rearranged, last_added))
 }
 
+/// The subcommands that replace constraints, as separate statements. A method returns `None` if they cannot be
+/// reordered.
+#[derive(Default)]
+struct ConstraintSwap {
+    adds: Vec<Source>,
+    drops: Vec<Source>,
+    renames: Vec<Source>,
+    added_names: Vec<(Name, String)>,
+    dropped_names: Vec<(Name, String)>,
+    adds_after_drop: bool,
+}
+
+impl ConstraintSwap {
+    fn add_statement(&mut self, source: &Source, catalog: &Catalog) -> Option<()> {
+        let (table, parts) = altered(source)?;
+        for part in parts {
+            match &part.action {
+                TableAction::DropConstraint { name, .. } => {
+                    let key = (catalog.resolve(table), name.clone());
+                    if self.added_names.contains(&key) {
+                        return None;
+                    }
+                    self.dropped_names.push(key);
+                    self.drops.push(alter(source, table, &part.sql)?);
+                }
+                TableAction::AddConstraint(constraint) => {
+                    self.add_constraint(source, table, constraint, catalog)?
+                }
+                _ => return None,
+            }
+        }
+        Some(())
+    }
+
+    fn add_constraint(
+        &mut self,
+        source: &Source,
+        table: &Name,
+        constraint: &Constraint,
+        catalog: &Catalog,
+    ) -> Option<()> {
+        let key = |name: &str| (catalog.resolve(table), name.to_owned());
+        let name = constraint.name.as_deref()?;
+        let mut first_name = name.to_owned();
+        if self.dropped_names.contains(&key(name)) {
+            first_name = temporary_name(name);
+            let rename = format!("RENAME CONSTRAINT {} TO {}", quote(&first_name), quote(name));
+            self.renames.push(alter(source, table, &rename)?);
+        }
+        let is_taken = catalog.constraint(&catalog.resolve(table), &first_name).is_some();
+        if is_taken || self.added_names.contains(&key(&first_name)) {
+            return None;
+        }
+        self.added_names.extend([key(name), key(&first_name)]);
+        let add = format!("ADD CONSTRAINT {} {}", quote(&first_name), constraint.body);
+        self.adds.push(alter(source, table, &add)?);
+        self.adds_after_drop |= !self.drops.is_empty();
+        Some(())
+    }
+}
+
+fn temporary_name(constraint: &str) -> String {
+    let mut name = format!("pgctl_new_{constraint}");
+    while name.len() > NAME_BYTES {
+        name.pop();
+    }
+    name
+}
+
 /// Divides what Django prints for fields that become `NOT NULL` with a default, so that the rows are updated in batches.
 pub fn fill_before_not_null(transaction: &Transaction, catalog: &Catalog) -> Option<Vec<Transaction>> {
-    let of = |sources: &[&Source]| Transaction {
+    let transaction_of = |sources: &[&Source]| Transaction {
         scope: Scope::Implicit,
         sources: sources.iter().copied().cloned().collect(),
     };
     let (mut rest, mut divided) = (transaction.sources.as_slice(), Vec::new());
     while let [set_default, update, check, set_not_null, drop_default, later @ ..] = rest
         && Words::of(&check.statement).begin_with(&["set constraints all immediate"])
-        && fills_with_default([set_default, update, set_not_null, drop_default], catalog).is_some()
+        && fills_with_default([set_default, update, set_not_null, drop_default], catalog)
     {
-        divided.extend([of(&[set_default, update, set_not_null]), of(&[drop_default])]);
+        divided.extend([
+            transaction_of(&[set_default, update, set_not_null]),
+            transaction_of(&[drop_default]),
+        ]);
         rest = later;
     }
     divided.last_mut()?.sources.extend_from_slice(rest);
@@ -147,22 +191,32 @@ pub fn fill_before_not_null(transaction: &Transaction, catalog: &Catalog) -> Opt
 fn fills_with_default(
     [set_default, update, set_not_null, drop_default]: [&Source; 4],
     catalog: &Catalog,
-) -> Option<()> {
-    let (table, [part]) = altered(set_default)? else {
-        return None;
+) -> bool {
+    let Some((table, [part])) = altered(set_default) else {
+        return false;
     };
     let TableAction::SetDefault(column) = &part.action else {
-        return None;
+        return false;
     };
-    let only_does = |source, action: TableAction| {
-        altered(source).is_some_and(|(of, parts)| of == table && matches!(parts, [it] if it.action == action))
+    let Some((_, default)) = part.sql.split_once(" SET DEFAULT ") else {
+        return false;
     };
-    let assignment = format!("\"{column}\" = {}", part.sql.split_once(" SET DEFAULT ")?.1);
-    let is_match = matches!(&update.statement.kind, StatementKind::Update { table: updated, .. } if updated == table)
-        && update_parts(&update.statement.sql)?.set == assignment
-        && updates_only_nulls(&update.statement, column)
-        && only_does(set_not_null, TableAction::SetNotNull(column.clone()))
-        && only_does(drop_default, TableAction::DropDefault(column.clone()));
-    let table = catalog.resolve(table);
-    (is_match && !catalog.is_small(&table) && !catalog.is_new(&table)).then_some(())
+    let resolved = catalog.resolve(table);
+    replaces_nulls(&update.statement, table, column, default)
+        && has_only_action(set_not_null, table, &TableAction::SetNotNull(column.clone()))
+        && has_only_action(drop_default, table, &TableAction::DropDefault(column.clone()))
+        && !catalog.is_small(&resolved)
+        && !catalog.is_new(&resolved)
+}
+
+/// Returns whether the statement is `UPDATE table SET "column" = value WHERE column IS NULL`.
+fn replaces_nulls(statement: &Statement, table: &Name, column: &str, value: &str) -> bool {
+    let assignment = format!("\"{column}\" = {value}");
+    matches!(&statement.kind, StatementKind::Update { table: updated, .. } if updated == table)
+        && update_parts(&statement.sql).is_some_and(|update| update.set == assignment)
+        && updates_only_nulls(statement, column)
+}
+
+fn has_only_action(source: &Source, table: &Name, action: &TableAction) -> bool {
+    matches!(altered(source), Some((name, [part])) if name == table && part.action == *action)
 }

@@ -53,24 +53,7 @@ pub fn may_commit_early(statement: &Statement, later: &[Source], catalog: &Catal
             kind: AlteredKind::Table,
             parts,
             ..
-        } => {
-            let shares_time = words.has_any(&TIME_WORDS)
-                && later
-                    .iter()
-                    .any(|later| Words::of(&later.statement).has_any(&TIME_WORDS));
-            parts.iter().all(|part| match &part.action {
-                TableAction::AddColumn { .. } => !shares_time,
-                TableAction::SetDefault(column) | TableAction::DropDefault(column) => {
-                    may_change_default(column, later)
-                }
-                TableAction::AddConstraint(_)
-                | TableAction::ValidateConstraint(_)
-                | TableAction::SetNotNull(_)
-                | TableAction::SetStatistics(_)
-                | TableAction::SetOptions(_) => true,
-                _ => false,
-            })
-        }
+        } => may_alter_early(parts, &words, later),
         StatementKind::Drop {
             kind: DroppedKind::Index,
             names,
@@ -112,6 +95,25 @@ pub fn may_commit_early(statement: &Statement, later: &[Source], catalog: &Catal
     }
 }
 
+fn may_alter_early(parts: &[TablePart], words: &Words, later: &[Source]) -> bool {
+    let shares_time = words.has_any(&TIME_WORDS)
+        && later
+            .iter()
+            .any(|later| Words::of(&later.statement).has_any(&TIME_WORDS));
+    parts.iter().all(|part| match &part.action {
+        TableAction::AddColumn { .. } => !shares_time,
+        TableAction::SetDefault(column) | TableAction::DropDefault(column) => {
+            may_change_default(column, later)
+        }
+        TableAction::AddConstraint(_)
+        | TableAction::ValidateConstraint(_)
+        | TableAction::SetNotNull(_)
+        | TableAction::SetStatistics(_)
+        | TableAction::SetOptions(_) => true,
+        _ => false,
+    })
+}
+
 fn changes_no_rows(statement: &Statement) -> bool {
     match &statement.kind {
         StatementKind::AlterTable { parts, .. } => !parts
@@ -130,22 +132,31 @@ fn changes_no_rows(statement: &Statement) -> bool {
 /// A row that gets the new default counts as inserted after the transaction. Later steps must therefore neither convert
 /// it nor change another default.
 fn may_change_default(column: &str, later: &[Source]) -> bool {
-    let changes_default = |part: &TablePart| {
-        matches!(
-            part.action,
-            TableAction::SetDefault(_) | TableAction::DropDefault(_)
-        )
-    };
-    let shares_step = |part: &TablePart| {
-        changes_default(part)
-            || matches!(&part.action, TableAction::AddColumn { column, .. } if column.default.iter().all(|value| value.calls.is_empty()))
-    };
-    let mut other_steps = later.iter().map(|source| &source.statement).skip_while(|statement| {
-        matches!(&statement.kind, StatementKind::AlterTable { parts, .. } if parts.iter().all(shares_step))
-    });
+    let mut other_steps = later
+        .iter()
+        .map(|source| &source.statement)
+        .skip_while(|statement| shares_step_with_default(statement));
     other_steps.all(|statement| match &statement.kind {
         StatementKind::AlterTable { parts, .. } if parts.iter().any(changes_default) => false,
         _ => changes_no_rows(statement) || updates_only_nulls(statement, column),
+    })
+}
+
+fn changes_default(part: &TablePart) -> bool {
+    matches!(
+        part.action,
+        TableAction::SetDefault(_) | TableAction::DropDefault(_)
+    )
+}
+
+/// Returns whether the statement only changes defaults, or adds columns whose defaults call no function.
+fn shares_step_with_default(statement: &Statement) -> bool {
+    let StatementKind::AlterTable { parts, .. } = &statement.kind else {
+        return false;
+    };
+    parts.iter().all(|part| match &part.action {
+        TableAction::AddColumn { column, .. } => column.default.iter().all(|value| value.calls.is_empty()),
+        _ => changes_default(part),
     })
 }
 
@@ -188,23 +199,41 @@ pub fn is_inert(kind: &StatementKind) -> bool {
 /// Returns whether an update may run in batches between these statements. Batches miss rows that are written meanwhile,
 /// so no later statement may rely on the update, except for `SET NOT NULL` on a column that has just received a default.
 pub fn may_batch_between(earlier: &[Source], later: &[Source]) -> bool {
-    let has_default = |of: &Name, column: &String| {
-        earlier.iter().any(|source| {
-            matches!(&source.statement.kind, StatementKind::AlterTable { table, parts, .. }
-                if table == of && parts.iter().any(|part| part.action == TableAction::SetDefault(column.clone())))
-        })
-    };
     later.iter().all(|source| match &source.statement.kind {
-        StatementKind::AlterTable { table, parts, .. } => parts.iter().all(
-            |part| matches!(&part.action, TableAction::SetNotNull(column) if has_default(table, column)),
-        ),
+        StatementKind::AlterTable { table, parts, .. } => parts.iter().all(|part| match &part.action {
+            TableAction::SetNotNull(column) => earlier
+                .iter()
+                .any(|it| sets_default(&it.statement, table, column)),
+            _ => false,
+        }),
         kind => is_inert(kind),
     })
 }
 
+fn sets_default(statement: &Statement, table: &Name, column: &str) -> bool {
+    let StatementKind::AlterTable {
+        table: altered,
+        parts,
+        ..
+    } = &statement.kind
+    else {
+        return false;
+    };
+    let action = TableAction::SetDefault(column.to_owned());
+    altered == table && parts.iter().any(|part| part.action == action)
+}
+
 /// Returns whether the statement may run after the `earlier` statements of its transaction have committed.
 pub fn may_commit_late(statement: &Statement, earlier: &[Source], catalog: &Catalog) -> bool {
-    let is_listed = match &statement.kind {
+    may_trail(&statement.kind, catalog)
+        && earlier
+            .iter()
+            .all(|source| may_precede_commit(&source.statement, statement, catalog))
+}
+
+/// Returns whether the statement creates a plain index on existing columns, or writes the version table.
+fn may_trail(kind: &StatementKind, catalog: &Catalog) -> bool {
+    match kind {
         StatementKind::CreateIndex {
             index,
             table,
@@ -224,12 +253,13 @@ pub fn may_commit_late(statement: &Statement, earlier: &[Source], catalog: &Cata
                     .is_none_or(|index| !catalog.is_relation(&table.in_same_schema(index.as_str())))
         }
         kind => effects::is_version_update(kind),
-    };
-    is_listed
-        && earlier.iter().map(|source| &source.statement).all(|earlier| {
-            !effects::is_opaque(&earlier.kind)
-                && !matches!(earlier.kind, StatementKind::Query { .. })
-                && !effects::needs_transaction(earlier)
-                && !effects::shares_session_state(earlier, statement, catalog)
-        })
+    }
+}
+
+/// Returns whether a commit between `earlier` and `trailing` is known to make no difference to `trailing`.
+fn may_precede_commit(earlier: &Statement, trailing: &Statement, catalog: &Catalog) -> bool {
+    !effects::is_opaque(&earlier.kind)
+        && !matches!(earlier.kind, StatementKind::Query { .. })
+        && !effects::needs_transaction(earlier)
+        && !effects::shares_session_state(earlier, trailing, catalog)
 }
