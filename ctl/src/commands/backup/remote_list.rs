@@ -58,13 +58,16 @@ pub(super) async fn fetch(
             },
         }
     }
-    // A witness has no repository, which says the least about the cause.
+    Err(most_informative(refusals, tried))
+}
+
+/// Selects the failure to report. A witness has no repository, so its refusal says the least about the cause.
+fn most_informative(refusals: Vec<Failure>, tried: Vec<FailedAttempt>) -> Failure {
     let is_witness = |it: &Failure| matches!(it, Failure::Refused { id, .. } if id == "no-repository");
-    let best = refusals.into_iter().min_by_key(is_witness);
-    Err(match best.filter(|best| !is_witness(best) || tried.is_empty()) {
-        Some(failure) => failure,
-        None => Failure::Unreachable { tried },
-    })
+    match refusals.into_iter().min_by_key(is_witness) {
+        Some(refusal) if !is_witness(&refusal) || tried.is_empty() => refusal,
+        _ => Failure::Unreachable { tried },
+    }
 }
 
 async fn ask(

@@ -82,10 +82,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         });
     }
     if !args.consent.dry_run {
-        let mut findings = results.iter().flat_map(|target| &target.verified.findings);
-        let is_complete = args.id.is_none() && args.share.is_none();
-        let has_passed = is_complete && findings.all(|it| it.mended_from.is_some());
-        let succeeded = has_passed.then_some(agent_core::cluster::JobKind::Verify);
+        let succeeded = has_passed_in_full(args, &results).then_some(agent_core::cluster::JobKind::Verify);
         super::notice::send(globals, super::notice::of(&opened, succeeded)).await;
     }
     match format {
@@ -98,6 +95,13 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         }
     }
     reject_remaining_defects(args, &results)
+}
+
+/// Returns whether everything was verified, and no defect remains.
+fn has_passed_in_full(args: &Args, results: &[RepositoryVerification]) -> bool {
+    let is_complete = args.id.is_none() && args.share.is_none();
+    let mut findings = results.iter().flat_map(|target| &target.verified.findings);
+    is_complete && findings.all(|finding| finding.mended_from.is_some())
 }
 
 async fn verify_one(args: &Args, target: &OpenedRepository, round: u64) -> Result<VerifyReport, Failure> {

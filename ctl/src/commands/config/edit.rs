@@ -70,7 +70,28 @@ fn page(settings: &Settings) -> String {
 /// Returns the assignments that differ from `before`. They keep the file's order, so that individual timing parameters
 /// override the profile.
 fn changes(before: &Settings, edited: &str) -> Result<Vec<Assignment>, Failure> {
-    let mut entries: Vec<(String, String)> = Vec::new();
+    let edited = parse_page(edited)?;
+    let removed: Vec<Assignment> = before
+        .settings
+        .iter()
+        .filter(|setting| setting.key.starts_with("postgres."))
+        .filter(|setting| !edited.iter().any(|it| it.key == setting.key))
+        .map(|setting| Assignment {
+            key: setting.key.clone(),
+            value: String::new(),
+            unset: true,
+        })
+        .collect();
+    let is_changed = |assignment: &Assignment| {
+        let mut known = before.settings.iter();
+        !known.any(|setting| setting.key == assignment.key && setting.value == assignment.value)
+    };
+    Ok(edited.into_iter().filter(is_changed).chain(removed).collect())
+}
+
+/// Returns one assignment per line, except that the lines of `postgres.hba` and of `postgres.ident` are joined.
+fn parse_page(edited: &str) -> Result<Vec<Assignment>, Failure> {
+    let mut assignments: Vec<Assignment> = Vec::new();
     for (index, line) in edited.lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
@@ -89,34 +110,19 @@ fn changes(before: &Settings, edited: &str) -> Result<Vec<Assignment>, Failure> 
             true => value.trim(),
             false => value.trim().trim_matches('"'),
         };
-        match entries.iter_mut().find(|(known, _)| is_multiline && known == key) {
-            Some((_, rules)) => {
-                rules.push('\n');
-                rules.push_str(value);
+        match assignments.iter_mut().find(|it| is_multiline && it.key == key) {
+            Some(list) => {
+                list.value.push('\n');
+                list.value.push_str(value);
             }
-            None => entries.push((key.to_owned(), value.to_owned())),
+            None => assignments.push(Assignment {
+                key: key.to_owned(),
+                value: value.to_owned(),
+                unset: false,
+            }),
         }
     }
-    let removed = before.settings.iter().filter(|setting| {
-        setting.key.starts_with("postgres.") && !entries.iter().any(|(key, _)| *key == setting.key)
-    });
-    let removed: Vec<Assignment> = removed
-        .map(|setting| Assignment {
-            key: setting.key.clone(),
-            value: String::new(),
-            unset: true,
-        })
-        .collect();
-    let is_new = |(key, value): &(String, String)| {
-        let mut known = before.settings.iter();
-        !known.any(|setting| setting.key == *key && setting.value == *value)
-    };
-    let changed = entries.into_iter().filter(is_new).map(|(key, value)| Assignment {
-        key,
-        value,
-        unset: false,
-    });
-    Ok(changed.chain(removed).collect())
+    Ok(assignments)
 }
 
 fn edit(path: &Path) -> Result<(), Failure> {

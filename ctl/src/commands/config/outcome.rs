@@ -47,9 +47,19 @@ pub(super) async fn confirm(ctx: &CommandContext, assignments: &[Assignment]) ->
     {
         warn_about_archiving(ctx, &cluster, &schedule.key).await;
     }
-    if !changes_postgres {
-        return Ok(());
+    if changes_postgres {
+        confirm_on_servers(ctx, &cluster, assignments, &assigned).await?;
     }
+    Ok(())
+}
+
+/// Checks the effect of PostgreSQL settings. `assigned` holds the `assignments` that set a value.
+async fn confirm_on_servers(
+    ctx: &CommandContext,
+    cluster: &Cluster,
+    assignments: &[Assignment],
+    assigned: &[&Assignment],
+) -> Result<(), Failure> {
     for list in assigned.iter().filter(|it| it.key == "postgres.hba") {
         super::shadowed_rejects::find(&list.value)
             .iter()
@@ -63,6 +73,7 @@ pub(super) async fn confirm(ctx: &CommandContext, assignments: &[Assignment]) ->
         })
         .collect();
     print_pending_restarts(ctx, &servers)?;
+    // Check every value before failing, so that all warnings are printed.
     let results: Vec<_> = assigned
         .iter()
         .map(|assignment| check_value(assignment, &servers))
@@ -106,17 +117,15 @@ async fn warn_if_shadowed(ctx: &CommandContext, key: &str, servers: &[&Member]) 
 pub(super) fn list_removed_entries(before: &Settings, assignments: &[Assignment]) {
     let old = before.settings.iter().find(|it| it.key == "postgres.hba");
     let new = assignments.iter().rfind(|it| it.key == "postgres.hba");
-    for (old, new) in old.into_iter().zip(new) {
-        let is_kept = |entry: &str| {
-            new.value
-                .lines()
-                .any(|it| it.split_whitespace().eq(entry.split_whitespace()))
-        };
-        for entry in old
-            .value
-            .lines()
-            .filter(|it| !is_kept(it) && !redact::has_placeholder(it))
-        {
+    let (Some(old), Some(new)) = (old, new) else {
+        return;
+    };
+    let is_kept = |entry: &str| {
+        let mut new_entries = new.value.lines();
+        new_entries.any(|it| it.split_whitespace().eq(entry.split_whitespace()))
+    };
+    for entry in old.value.lines() {
+        if !is_kept(entry) && !redact::has_placeholder(entry) {
             effect::warn(&format!("the new list no longer has the entry \"{entry}\""));
         }
     }
@@ -188,20 +197,27 @@ fn check_value(assignment: &Assignment, servers: &[&Member]) -> Result<(), Failu
     let Some(name) = key.strip_prefix("postgres.") else {
         return Ok(());
     };
+    // A lowered limit, such as `max_connections`, is listed as ineffective, but only waits for the primary's restart.
+    let is_lowered = servers
+        .iter()
+        .any(|server| server.lowered.iter().any(|it| it == name));
+    if !is_lowered {
+        reject_if_ineffective(&key, name, &assignment.value, servers)?;
+    }
+    check_overrides(&key, name, servers)
+}
+
+/// `name` is `key` without the prefix `postgres.`.
+fn reject_if_ineffective(key: &str, name: &str, value: &str, servers: &[&Member]) -> Result<(), Failure> {
     // An entry of `ineffective_settings` begins with its subject.
     let subjects: Vec<String> = match name {
-        "hba" => assignment
-            .value
+        "hba" => value
             .lines()
             .map(|line| format!("\"{}\" ", redact::text(line.trim())))
             .collect(),
         name => vec![format!("{name} ")],
     };
-    // A lowered limit, such as `max_connections`, is listed too, but only waits for the primary's restart.
-    let is_lowered = servers
-        .iter()
-        .any(|server| server.lowered.iter().any(|it| it == name));
-    for server in servers.iter().filter(|_| !is_lowered) {
+    for server in servers {
         let mut entries = server.ineffective_settings.iter();
         if let Some(entry) = entries.find(|entry| subjects.iter().any(|subject| entry.starts_with(subject))) {
             return Err(not_in_effect(format!(
@@ -210,11 +226,15 @@ fn check_value(assignment: &Assignment, servers: &[&Member]) -> Result<(), Failu
             )));
         }
     }
+    Ok(())
+}
+
+fn check_overrides(key: &str, name: &str, servers: &[&Member]) -> Result<(), Failure> {
     let overriding = servers.iter().filter(|server| {
         server
             .overridden_settings
             .iter()
-            .any(|it| it == name || *it == key)
+            .any(|it| it == name || it == key)
     });
     let overriding: Vec<&str> = overriding.map(|server| server.name.as_str()).collect();
     if overriding.is_empty() {

@@ -54,17 +54,7 @@ impl DirectoryFiles {
         if let Some(rollout) = records.unfinished_rollout() {
             return Err(records::blocked_by(rollout));
         }
-        let existing = records
-            .reply
-            .tables
-            .iter()
-            .filter(|table| !table.columns.is_empty());
-        for name in BTreeSet::from_iter(existing.map(|table| &table.name)) {
-            eprintln!(
-                "warning: this command does not maintain table {}; use `pgctl ddl migrate`",
-                escape_control(name)
-            );
-        }
+        warn_about_version_tables(&records);
         let series = History::series_name(SERIES, records.other_schema(search_path));
         let entries = runnable
             .texts
@@ -80,17 +70,19 @@ impl DirectoryFiles {
         }))
     }
 
+    fn recorded_in_schema(&self) -> impl Iterator<Item = &Entry> {
+        let recorded = self.records.history.files.iter();
+        recorded.filter(|entry| entry.is_in_schema_of(&self.series))
+    }
+
     /// Returns whether the file has yet to run, and reports an earlier run.
     fn is_pending(&self, path: &str) -> bool {
         let Some(entry) = self.entries.get(path) else {
             return true;
         };
         let earlier: Vec<&Entry> = self
-            .records
-            .history
-            .files
-            .iter()
-            .filter(|other| other.file == entry.file && other.is_in_schema_of(&self.series))
+            .recorded_in_schema()
+            .filter(|other| other.file == entry.file)
             .collect();
         let path = escape_control(path);
         if earlier
@@ -117,34 +109,13 @@ impl DirectoryFiles {
         if let Some(rollout) = now.as_ref().and_then(Records::unfinished_rollout) {
             return Err(records::blocked_by(rollout));
         }
-        let history = &self.records.history;
-        if now.is_none_or(|now| now.history.revision != history.revision) {
+        if now.is_none_or(|now| now.history.revision != self.records.history.revision) {
             return Err(Failure::refused(
                 "migrations-changed",
                 ddl::migrate::CONCURRENT_CHANGE,
             ));
         }
-        let tables = self
-            .tables
-            .iter()
-            .flatten()
-            .filter(|(tool, table)| tool.owns(table) && table.rows.is_some());
-        let guards = tables
-            .map(|(_, table)| table.guard_sql())
-            .chain([Ok(history.guard_sql())]);
-        let (mut guarded, guards) = (Vec::new(), guards.collect::<Result<Vec<_>, _>>()?);
-        match steps.first().filter(|first| first.class == Class::Transaction) {
-            Some(first) => {
-                guarded.push(first.clone());
-                append_record(&mut guarded, &first.path, guards);
-                guarded[0].undo.clone_from(&first.undo);
-                guarded.extend_from_slice(&steps[1..]);
-            }
-            None => {
-                guarded.push(records::step(guards, Vec::new()));
-                guarded.extend_from_slice(steps);
-            }
-        }
+        let mut guarded = with_guards(steps, self.guards()?);
         for (tool, table) in self.tables.iter().flatten() {
             records::take_lock_of(*tool, &self.request.database, &table.name, &mut guarded);
         }
@@ -154,32 +125,82 @@ impl DirectoryFiles {
             .collect())
     }
 
-    fn record_file(&self, own: &[Step]) -> Vec<Step> {
-        let mut steps = own.to_vec();
-        let Some((path, entry)) = own
+    /// Returns the statements that fail if a version table or the history has changed since it was read.
+    fn guards(&self) -> Result<Vec<String>, Failure> {
+        let mut guards = Vec::new();
+        for (tool, table) in self.tables.iter().flatten() {
+            if tool.owns(table) && table.rows.is_some() {
+                guards.push(table.guard_sql()?);
+            }
+        }
+        guards.push(self.records.history.guard_sql());
+        Ok(guards)
+    }
+
+    fn record_file(&self, file_steps: &[Step]) -> Vec<Step> {
+        let mut steps = file_steps.to_vec();
+        let Some((path, entry)) = file_steps
             .first()
             .and_then(|step| self.entries.get_key_value(&step.path))
         else {
             return steps;
         };
-        let store = |entry: &Entry| Entry::store_sql(std::slice::from_ref(entry));
-        append_record(&mut steps, path, vec![store(entry)]);
+        append_record(&mut steps, path, vec![store_sql(entry)]);
+        let record_at = steps.len() - 1;
+        let mut undo = match file_steps.get(record_at) {
+            Some(shared_step) if shared_step.undo.is_empty() => return steps,
+            Some(shared_step) => shared_step.undo.clone(),
+            None => Vec::new(),
+        };
         // `abort --undo` reverts the record together with the file.
-        let own_undo = own.get(steps.len() - 1).map(|last| last.undo.clone());
-        if let Some(last) = steps
-            .last_mut()
-            .filter(|_| !own_undo.as_ref().is_some_and(Vec::is_empty))
-        {
-            last.undo = own_undo.unwrap_or_default();
-            let mut entries = self.records.history.files.iter();
-            let earlier = entries.find(|other| other.series == self.series && other.version == entry.version);
-            last.undo.extend([
-                "RESET ROLE".to_owned(),
-                earlier.map_or_else(|| entry.remove_sql(), store),
-            ]);
-        }
+        undo.extend(["RESET ROLE".to_owned(), self.revert_record_sql(entry)]);
+        steps[record_at].undo = undo;
         steps
     }
+
+    fn revert_record_sql(&self, entry: &Entry) -> String {
+        let mut recorded = self.records.history.files.iter();
+        match recorded.find(|other| other.series == self.series && other.version == entry.version) {
+            Some(earlier) => store_sql(earlier),
+            None => entry.remove_sql(),
+        }
+    }
+}
+
+fn warn_about_version_tables(records: &Records) {
+    let existing = records
+        .reply
+        .tables
+        .iter()
+        .filter(|table| !table.columns.is_empty());
+    for name in BTreeSet::from_iter(existing.map(|table| &table.name)) {
+        eprintln!(
+            "warning: this command does not maintain table {}; use `pgctl ddl migrate`",
+            escape_control(name)
+        );
+    }
+}
+
+/// Adds `guards` to the first step if it is a transaction, and otherwise as a step before it.
+fn with_guards(steps: &[Step], guards: Vec<String>) -> Vec<Step> {
+    match steps {
+        [first, rest @ ..] if first.class == Class::Transaction => {
+            let mut guarded = vec![first.clone()];
+            append_record(&mut guarded, &first.path, guards);
+            guarded[0].undo.clone_from(&first.undo);
+            guarded.extend_from_slice(rest);
+            guarded
+        }
+        _ => {
+            let mut guarded = vec![records::step(guards, Vec::new())];
+            guarded.extend_from_slice(steps);
+            guarded
+        }
+    }
+}
+
+fn store_sql(entry: &Entry) -> String {
+    Entry::store_sql(std::slice::from_ref(entry))
 }
 
 /// Returns the scripts that are to run. Fails if a directory's tool would treat one of them differently, or has run it.
@@ -191,14 +212,7 @@ pub fn pending(
     let mut pending = runnable.texts.clone();
     pending.retain(|(path, _)| scripts.again || files.is_none_or(|files| files.is_pending(path)));
     let paths = BTreeSet::from_iter(pending.iter().map(|(path, _)| Path::new(path)));
-    let history = files.iter().flat_map(|files| {
-        files
-            .records
-            .history
-            .files
-            .iter()
-            .filter(|it| it.is_in_schema_of(&files.series))
-    });
+    let history = files.into_iter().flat_map(DirectoryFiles::recorded_in_schema);
     let recorded = BTreeSet::from_iter(history.map(|entry| entry.file.as_str()));
     for (number, (root, directory)) in runnable.directories.iter().enumerate() {
         let is_pending = |name: &str| paths.contains(root.join(name).as_path());

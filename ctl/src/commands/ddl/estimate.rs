@@ -3,7 +3,7 @@
 
 use ddl::model::display_name;
 use ddl::plan::{Class, Step};
-use proto::rollout::{SchemaReply, TableFacts, Traced};
+use proto::rollout::{SchemaReply, Traced};
 use serde::Serialize;
 
 /// Throughput of a sequential scan, in bytes per second.
@@ -41,67 +41,100 @@ pub struct StepEstimate {
 /// Estimates the cost of one step. `traced` is the result of a trial run on an empty copy of the schema, and takes
 /// precedence over the static analysis.
 pub fn estimate_step(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> StepEstimate {
-    let table_facts = |name: &str| {
-        schema
-            .tables
-            .iter()
-            .find(|table| table.table == display_name(name))
-    };
-    let sum = |names: &[String], field: fn(&TableFacts) -> u64| {
-        names
-            .iter()
-            .filter_map(|name| table_facts(name))
-            .map(field)
-            .sum::<u64>()
-    };
+    let mut estimate = estimate_rewrites_and_scans(step, traced, schema);
+    if !step.may_wait_for_locks {
+        estimate.stops_others_seconds = estimate.seconds;
+    }
+    // Index builds and backfills take no blocking lock, so their table is not among the rewrites and scans.
+    match &step.class {
+        Class::CreateIndex { table, .. } | Class::Reindex { relation: table } => {
+            estimate.set_index_build(Size::of_table(table, schema));
+        }
+        Class::Backfill { table, .. } => {
+            let table = table.strip_prefix("ONLY ").unwrap_or(table);
+            estimate.set_backfill(Size::of_table(table, schema));
+        }
+        _ => {}
+    }
+    let is_throttled = matches!(step.class, Class::Backfill { .. });
+    if !is_throttled {
+        estimate.replica_lag_seconds = estimate.wal_bytes / REPLAY_RATE;
+    }
+    estimate.standbys = standby_impact(step, &schema.standby_delay);
+    estimate.irreversible =
+        step.undo.is_empty() && !matches!(step.class, Class::CreateIndex { .. } | Class::NonTransactional);
+    estimate
+}
+
+fn estimate_rewrites_and_scans(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> StepEstimate {
     // `not_traced` holds the reason why the trial run skipped the step, and is empty if the step ran.
     let (rewrites, scans) = match traced.filter(|trace| trace.not_traced.is_empty()) {
         Some(trace) => (&trace.rewrites, &trace.scans),
         None => (&step.rewrites, &step.scans),
     };
-    let mut scans = scans.clone();
-    scans.retain(|name| !rewrites.contains(name));
-    let mut estimate = StepEstimate {
-        irreversible: step.undo.is_empty()
-            && !matches!(step.class, Class::CreateIndex { .. } | Class::NonTransactional),
+    let mut only_scans = scans.clone();
+    only_scans.retain(|name| !rewrites.contains(name));
+    let rewritten = Size::of_tables(rewrites, schema);
+    let scanned = Size::of_tables(&only_scans, schema);
+    let written_bytes = rewritten.bytes + rewritten.index_bytes;
+    StepEstimate {
+        bytes: written_bytes + scanned.bytes,
+        rows: rewritten.rows + scanned.rows,
+        seconds: written_bytes / REWRITE_RATE + scanned.bytes / SCAN_RATE,
+        wal_bytes: written_bytes,
         ..StepEstimate::default()
-    };
-    let rewritten = sum(rewrites, |table| table.bytes + table.index_bytes);
-    let scanned = sum(&scans, |table| table.bytes);
-    estimate.bytes = rewritten + scanned;
-    estimate.rows = sum(rewrites, |table| table.rows) + sum(&scans, |table| table.rows);
-    estimate.wal_bytes = rewritten;
-    estimate.seconds = rewritten / REWRITE_RATE + scanned / SCAN_RATE;
-    if !step.may_wait_for_locks {
-        estimate.stops_others_seconds = estimate.seconds;
     }
-    // Index builds and backfills take no blocking lock, so the lists above omit their table. Estimate them separately.
-    match &step.class {
-        Class::CreateIndex { table, .. } | Class::Reindex { relation: table } => {
-            let bytes = table_facts(table).map_or(0, |table| table.bytes);
-            estimate.bytes = bytes;
-            estimate.rows = table_facts(table).map_or(0, |table| table.rows);
-            // The table is scanned twice, and the index is assumed to be a third of its size.
-            estimate.seconds = 2 * bytes / SCAN_RATE + bytes / 3 / INDEX_RATE;
-            estimate.wal_bytes = bytes / 3;
-        }
-        Class::Backfill { table, .. } => {
-            let table = table.strip_prefix("ONLY ").unwrap_or(table);
-            estimate.rows = table_facts(table).map_or(0, |table| table.rows);
-            estimate.bytes = table_facts(table).map_or(0, |table| table.bytes);
-            estimate.seconds = estimate.rows / BACKFILL_RATE;
-            estimate.wal_bytes = estimate.rows * BACKFILL_WAL;
-        }
-        _ => {}
+}
+
+impl StepEstimate {
+    fn set_index_build(&mut self, table: Size) {
+        // The table is scanned twice, and the index is assumed to be a third of its size.
+        let index_bytes = table.bytes / 3;
+        self.bytes = table.bytes;
+        self.rows = table.rows;
+        self.seconds = 2 * table.bytes / SCAN_RATE + index_bytes / INDEX_RATE;
+        self.wal_bytes = index_bytes;
     }
-    let throttled = matches!(step.class, Class::Backfill { .. });
-    estimate.replica_lag_seconds = if throttled {
-        0
-    } else {
-        estimate.wal_bytes / REPLAY_RATE
-    };
-    estimate.standbys = standby_impact(step, &schema.standby_delay);
-    estimate
+
+    fn set_backfill(&mut self, table: Size) {
+        self.bytes = table.bytes;
+        self.rows = table.rows;
+        self.seconds = table.rows / BACKFILL_RATE;
+        self.wal_bytes = table.rows * BACKFILL_WAL;
+    }
+}
+
+/// The size of one or more tables. An unknown table counts as empty.
+#[derive(Clone, Copy, Default)]
+struct Size {
+    bytes: u64,
+    index_bytes: u64,
+    rows: u64,
+}
+
+impl Size {
+    fn of_table(name: &str, schema: &SchemaReply) -> Size {
+        let facts = schema
+            .tables
+            .iter()
+            .find(|facts| facts.table == display_name(name));
+        facts.map_or_else(Size::default, |facts| Size {
+            bytes: facts.bytes,
+            index_bytes: facts.index_bytes,
+            rows: facts.rows,
+        })
+    }
+
+    fn of_tables(names: &[String], schema: &SchemaReply) -> Size {
+        let mut total = Size::default();
+        for name in names {
+            let table = Size::of_table(name, schema);
+            total.bytes += table.bytes;
+            total.index_bytes += table.index_bytes;
+            total.rows += table.rows;
+        }
+        total
+    }
 }
 
 fn standby_impact(step: &Step, delay: &str) -> String {

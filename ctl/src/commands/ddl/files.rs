@@ -86,8 +86,10 @@ impl CollectedFiles {
 
 pub fn report_ignored(directory: &Directory) {
     for name in &directory.ignored {
-        let tool = Some(directory.tool).filter(|tool| *tool != ddl::migrate::Tool::None);
-        let tool = tool.map_or("its tool", ddl::migrate::Tool::name);
+        let tool = match directory.tool {
+            ddl::migrate::Tool::None => "its tool",
+            tool => tool.name(),
+        };
         eprintln!(
             "pgctl: {}: skipped, because {tool} does not run it",
             escape_control(name)
@@ -98,32 +100,8 @@ pub fn report_ignored(directory: &Directory) {
 /// Reads the files below `root`. Follows links, and skips the hidden names under which editors and Kubernetes volumes
 /// keep copies.
 pub fn tree(root: &Path) -> std::io::Result<Tree> {
-    fn add(tree: &mut Tree, root: &Path, prefix: &str, parents: &mut Vec<PathBuf>) -> std::io::Result<()> {
-        let real = root.join(prefix).canonicalize()?;
-        if parents.contains(&real) {
-            return Ok(());
-        }
-        parents.push(real);
-        for entry in std::fs::read_dir(root.join(prefix))? {
-            let entry = entry?;
-            let (name, path) = (format!("{prefix}{}", entry.file_name().display()), entry.path());
-            let read = || std::fs::File::open(&path).and_then(read_bounded);
-            match () {
-                () if entry.file_name().as_encoded_bytes().starts_with(b".") => {}
-                () if path.is_dir() => add(tree, root, &format!("{name}/"), parents)?,
-                () if Tree::needs_content(&name) => {
-                    let content =
-                        read().map_err(|error| std::io::Error::other(format!("{name}: {error}")))?;
-                    tree.files.insert(name, content);
-                }
-                () => drop(tree.files.insert(name, Vec::new())),
-            }
-        }
-        parents.pop();
-        Ok(())
-    }
     let mut tree = Tree::default();
-    add(&mut tree, root, "", &mut Vec::new())?;
+    add_files(&mut tree, root, "", &mut Vec::new())?;
     let plan = |ancestor: &Path| limits::read_to_string(ancestor.join("sqitch.plan")).ok();
     tree.sqitch_plan = root
         .canonicalize()?
@@ -131,6 +109,35 @@ pub fn tree(root: &Path) -> std::io::Result<Tree> {
         .take(MAX_PLAN_SEARCH_DEPTH)
         .find_map(plan);
     Ok(tree)
+}
+
+/// Adds the files below the subdirectory `prefix`. `parents` holds the real paths above it, to detect a cycle of links.
+fn add_files(tree: &mut Tree, root: &Path, prefix: &str, parents: &mut Vec<PathBuf>) -> std::io::Result<()> {
+    let real = root.join(prefix).canonicalize()?;
+    if parents.contains(&real) {
+        return Ok(());
+    }
+    parents.push(real);
+    for entry in std::fs::read_dir(root.join(prefix))? {
+        let entry = entry?;
+        let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+        if is_hidden {
+            continue;
+        }
+        let (name, path) = (format!("{prefix}{}", entry.file_name().display()), entry.path());
+        if path.is_dir() {
+            add_files(tree, root, &format!("{name}/"), parents)?;
+        } else if Tree::needs_content(&name) {
+            let content = std::fs::File::open(&path)
+                .and_then(read_bounded)
+                .map_err(|error| std::io::Error::other(format!("{name}: {error}")))?;
+            tree.files.insert(name, content);
+        } else {
+            tree.files.insert(name, Vec::new());
+        }
+    }
+    parents.pop();
+    Ok(())
 }
 
 /// Reads all paths, with `-` for standard input.
@@ -209,25 +216,11 @@ pub fn runnable(paths: &[PathBuf]) -> Result<Runnable, Failure> {
         let text = text.map_err(|reason| Failure::usage(format!("{path}: {reason}")))?;
         check_changesets(&text).map_err(|reason| Failure::usage(format!("{path}: {reason}")))?;
         if is_named(&path) {
-            let configuration = Some(format!("{path}.conf"))
-                .filter(|it| Path::new(it).exists())
-                .map(limits::read_to_string);
-            let configuration = configuration
-                .transpose()
-                .map_err(|error| Failure::usage(format!("{path}.conf: {error}")))?;
+            let configuration = read_script_configuration(&path)?;
             let up = check_named(&path, &text, configuration.as_deref(), is_among_flyway)?;
             found.up_sections.extend(up.map(|up| (path.clone(), up)));
         }
-        let known = found
-            .up_sections
-            .get(&path)
-            .map(|up| Vec::from_iter(up.down_line));
-        for line in known.unwrap_or_else(|| strip_down_sections(&text).1) {
-            eprintln!(
-                "pgctl: {}:{line}: the following section is {SKIPPED_DOWN_MIGRATION}",
-                escape_control(&path)
-            );
-        }
+        report_down_sections(&path, &text, found.up_sections.get(&path));
         texts.push((path, text));
     }
     let options = ddl::lint::Options {
@@ -240,6 +233,30 @@ pub fn runnable(paths: &[PathBuf]) -> Result<Runnable, Failure> {
         options,
         directories: found.directories,
     })
+}
+
+/// Reads the `.conf` file that Flyway allows next to a script.
+fn read_script_configuration(script: &str) -> Result<Option<String>, Failure> {
+    let path = format!("{script}.conf");
+    if !Path::new(&path).exists() {
+        return Ok(None);
+    }
+    limits::read_to_string(&path)
+        .map(Some)
+        .map_err(|error| Failure::usage(format!("{path}: {error}")))
+}
+
+fn report_down_sections(path: &str, text: &str, up: Option<&UpSection>) {
+    let down_lines = match up {
+        Some(up) => Vec::from_iter(up.down_line),
+        None => strip_down_sections(text).1,
+    };
+    for line in down_lines {
+        eprintln!(
+            "pgctl: {}:{line}: the following section is {SKIPPED_DOWN_MIGRATION}",
+            escape_control(path)
+        );
+    }
 }
 
 fn name(path: &Path) -> &str {
