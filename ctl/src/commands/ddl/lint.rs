@@ -9,6 +9,7 @@ use clap::ValueEnum;
 use ddl::analysis::Severity;
 use ddl::catalog::Catalog;
 use ddl::lint::{AnalyzedFile, Options};
+use ddl::migrate::layout::Directory;
 use ddl::report;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -101,69 +102,83 @@ pub fn run(format: output::Format, args: &Args) -> Result<ExitCode, Failure> {
         Some(path) => schema(path)?,
         None => Catalog::default(),
     };
-    // Read the scripts. `texts` holds the path and the content of each readable one.
     let found = files::read(&args.paths);
-    let mut texts = Vec::new();
-    // Each unreadable file, with the number of readable files before it.
-    let mut unreadable_files = Vec::new();
-    for Source { path, text } in found.sources {
-        match text {
-            Ok(text) => texts.push((path, text)),
-            Err(why) => unreadable_files.push((
-                texts.len(),
-                AnalyzedFile::unreadable(&path, why.line, &why.reason),
-            )),
-        }
-    }
-    // Treat the files as separately deployed migrations. `alone` lists those that run without a transaction.
+    let (texts, mut unreadable_files) = partition_by_readability(found.sources);
+    // Treat the files as separately deployed migrations.
     options.history = true;
-    (options.alone, options.up_sections) = (found.non_transactional, found.up_sections);
+    options.alone = found.non_transactional;
+    options.up_sections = found.up_sections;
     for (_, directory) in &found.directories {
-        if let Err(error) = directory.check(|_| true, &Default::default(), true) {
-            eprintln!(
-                "warning: pgctl can only check this directory: {}",
-                output::escape_control(&error.to_string())
-            );
-        }
+        warn_if_not_runnable(directory);
     }
     if let Some(since) = &args.since {
         options.deployed = count_deployed(since, &texts)?;
         // Deployed files are not reported, but a new file that cannot be read must fail the check.
-        unreadable_files.retain(|(files_before, _)| *files_before > options.deployed);
+        unreadable_files.retain(|file| file.readable_before > options.deployed);
     }
     let mut analyzed = analyze(texts.clone(), catalog, options)?;
     if args.fix {
         fix(&texts, &analyzed)?;
     }
-    analyzed.extend(unreadable_files.into_iter().map(|(_, file)| file));
+    analyzed.extend(unreadable_files.into_iter().map(|file| file.analyzed));
     analyzed.extend(found.skipped.iter().map(|path| AnalyzedFile::skipped(path)));
-    let has_parse_failure = analyzed
-        .iter()
-        .flat_map(|file| &file.statements)
-        .any(|statement| report::parse_failure(statement).is_some());
-    let lint_format = args.format.unwrap_or(match format {
+    let default_format = match format {
         output::Format::Json => LintFormat::Json,
         output::Format::Table => LintFormat::Text,
-    });
-    match lint_format {
-        LintFormat::Json => output::json(&report::json(&analyzed))?,
-        LintFormat::Sarif => output::json(&report::sarif(&analyzed))?,
-        LintFormat::Github => print(&report::github(&analyzed))?,
-        LintFormat::Text => print(&report::text(&analyzed))?,
+    };
+    print_report(args.format.unwrap_or(default_format), &analyzed)?;
+    Ok(exit_code(&analyzed, args.threshold.severity()))
+}
+
+struct UnreadableFile {
+    /// The number of readable files that precede it.
+    readable_before: usize,
+    analyzed: AnalyzedFile,
+}
+
+/// Returns the path and text of each readable file, and the other files.
+fn partition_by_readability(sources: Vec<Source>) -> (Vec<(String, String)>, Vec<UnreadableFile>) {
+    let (mut texts, mut unreadable) = (Vec::new(), Vec::new());
+    for Source { path, text } in sources {
+        match text {
+            Ok(text) => texts.push((path, text)),
+            Err(why) => unreadable.push(UnreadableFile {
+                readable_before: texts.len(),
+                analyzed: AnalyzedFile::unreadable(&path, why.line, &why.reason),
+            }),
+        }
     }
-    // Choose the exit code. An unreadable or unparsable file takes precedence over findings.
-    let threshold = args.threshold.severity();
-    // A statement's `verdict` is the linter's analysis of it.
-    let found = analyzed
-        .iter()
-        .flat_map(|file| &file.statements)
-        .flat_map(|statement| &statement.verdict.findings)
-        .any(|finding| finding.severity >= threshold);
-    Ok(ExitCode::from(match (has_parse_failure, found) {
-        (true, _) => 2,
-        (false, true) => 1,
-        (false, false) => 0,
-    }))
+    (texts, unreadable)
+}
+
+fn warn_if_not_runnable(directory: &Directory) {
+    if let Err(error) = directory.check(|_| true, &Default::default(), true) {
+        eprintln!(
+            "warning: pgctl can only check this directory: {}",
+            escape_control(&error.to_string())
+        );
+    }
+}
+
+fn print_report(format: LintFormat, analyzed: &[AnalyzedFile]) -> Result<(), Failure> {
+    match format {
+        LintFormat::Json => output::json(&report::json(analyzed)),
+        LintFormat::Sarif => output::json(&report::sarif(analyzed)),
+        LintFormat::Github => print(&report::github(analyzed)),
+        LintFormat::Text => print(&report::text(analyzed)),
+    }
+}
+
+fn exit_code(analyzed: &[AnalyzedFile], threshold: Severity) -> ExitCode {
+    let statements = || analyzed.iter().flat_map(|file| &file.statements);
+    if statements().any(|statement| report::parse_failure(statement).is_some()) {
+        return ExitCode::from(2);
+    }
+    let mut findings = statements().flat_map(|statement| &statement.verdict.findings);
+    if findings.any(|finding| finding.severity >= threshold) {
+        return ExitCode::from(1);
+    }
+    ExitCode::SUCCESS
 }
 
 /// Returns the number of files before the one that `since` names, by full path or path suffix.

@@ -21,9 +21,10 @@ use crate::preflight::Preflight;
 use crate::session::Session;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use ddl::migrate::layout::{Directory, Tree};
-use ddl::migrate::{Migration, Series, State, Tool};
+use ddl::migrate::{Migration, Series, State, Status, Tool};
 use ddl::plan::append_record;
 use files_to_steps::Origin;
+use rollouts::{ReadMode, is_refusal};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -146,51 +147,69 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         run.report(globals.output, &series)?;
         return run.preview(&records, &series).await;
     }
-    let mut failing_since = None;
-    loop {
-        match run.advance().await {
-            Ok(Some(series)) => return run.report(globals.output, &series),
-            Ok(None) => failing_since = None,
-            // Another client is making progress, which may take any time.
-            Err(failure) if rollouts::is_overtaken(&failure) => {
-                failing_since = None;
-                tokio::time::sleep(records::RETRY_DELAY).await;
-            }
-            Err(failure)
-                if records::is_transient(&failure)
-                    && failing_since.get_or_insert_with(Instant::now).elapsed() < NO_RESPONSE_TIMEOUT =>
-            {
-                tokio::time::sleep(records::RETRY_DELAY).await;
-            }
-            Err(failure) => return Err(failure),
-        }
-    }
+    let series = run.advance_to_end().await?;
+    run.report(globals.output, &series)
+}
+
+/// The result of looking for the next rollout.
+#[derive(PartialEq, Eq)]
+enum Progress {
+    RanRollout,
+    NothingLeft,
 }
 
 impl Run<'_> {
+    /// Runs rollouts until nothing is left to do, and returns the final state of the files.
+    async fn advance_to_end(&mut self) -> Result<Series, Failure> {
+        let mut failing_since = None;
+        loop {
+            match Box::pin(self.advance()).await {
+                Ok(Some(series)) => return Ok(series),
+                Ok(None) => failing_since = None,
+                // Another client is making progress, which may take any time.
+                Err(failure) if rollouts::is_overtaken(&failure) => {
+                    failing_since = None;
+                    tokio::time::sleep(records::RETRY_DELAY).await;
+                }
+                Err(failure)
+                    if records::is_transient(&failure)
+                        && failing_since.get_or_insert_with(Instant::now).elapsed() < NO_RESPONSE_TIMEOUT =>
+                {
+                    tokio::time::sleep(records::RETRY_DELAY).await;
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+
     /// Runs the next rollout. Returns the records once they show that nothing is left to do.
     async fn advance(&mut self) -> Result<Option<Series>, Failure> {
         let (records, series) = self.settled_records().await?;
         checks::check_publication(self.args, &series, &records.reply)?;
-        if let Some(version) = self.args.marked_version() {
-            return Ok(self.mark(&records, &series, version).await?.then_some(series));
-        }
-        self.check_series(&records, &series).await?;
-        let (unrecorded, pending) = (
-            series.select(|state| state == State::Unrecorded),
-            series.select(State::is_pending),
-        );
+        let progress = match self.args.marked_version() {
+            Some(version) => self.mark(&records, &series, version).await?,
+            None => self.apply_next(&records, &series).await?,
+        };
+        Ok((progress == Progress::NothingLeft).then_some(series))
+    }
+
+    async fn apply_next(&mut self, records: &Records, series: &Series) -> Result<Progress, Failure> {
+        self.check_series(records, series).await?;
+        let unrecorded = series.select(|state| state == State::Unrecorded);
         if !unrecorded.is_empty() {
-            self.record_as_applied(&records, &series, &unrecorded).await?;
-        } else if let Some(migration) = pending.first() {
-            if self.runs_alone || !self.apply_batch(&records, &series, &pending).await? {
-                self.apply(&records, &series, migration).await?;
-                self.runs_alone = false;
-            }
-        } else {
-            return Ok(Some(series));
+            self.record_as_applied(records, series, &unrecorded).await?;
+            return Ok(Progress::RanRollout);
         }
-        Ok(None)
+        let pending = series.select(State::is_pending);
+        let Some(migration) = pending.first() else {
+            return Ok(Progress::NothingLeft);
+        };
+        let ran_batch = !self.runs_alone && self.apply_batch(records, series, &pending).await?;
+        if !ran_batch {
+            self.apply(records, series, migration).await?;
+            self.runs_alone = false;
+        }
+        Ok(Progress::RanRollout)
     }
 
     async fn check_series(&mut self, records: &Records, series: &Series) -> Result<(), Failure> {
@@ -200,13 +219,11 @@ impl Run<'_> {
             self.origin = Some(origin);
         }
         // Drizzle runs all files of a new database, whatever their times.
-        match self.origin.as_ref().is_some_and(|it| it.was_new)
-            && series.tool == Tool::Drizzle
-            && !series.is_new()
-        {
-            true => Ok(()),
-            false => checks::check_series(self.args, &self.directory, series, records),
+        let was_new = self.origin.as_ref().is_some_and(|it| it.was_new);
+        if was_new && series.tool == Tool::Drizzle && !series.is_new() {
+            return Ok(());
         }
+        checks::check_series(self.args, &self.directory, series, records)
     }
 
     /// Runs the leading files that are one transaction each, if nobody uses the database yet. Returns whether it did.
@@ -229,22 +246,17 @@ impl Run<'_> {
         for migration in batch {
             eprintln!("{}", output::escape_control(&migration.file.name));
         }
-        let result = self
-            .execute(
-                records,
-                series,
-                &rollouts::batch_name(&first.file, batch.len()),
-                steps,
-            )
-            .await;
-        let mut done = batch.len();
-        // The failed file is rolled back. Running it alone gives the usual error.
-        if matches!(&result, Err(Failure::Refused { id, .. }) if id == "migration-failed") {
-            let still_pending = self.settled_records().await?.1.select(State::is_pending).len();
-            (done, self.runs_alone) = (pending.len().saturating_sub(still_pending), true);
-        } else {
-            result?;
-        }
+        let name = rollouts::batch_name(&first.file, batch.len());
+        let done = match self.execute(records, series, &name, steps).await {
+            Ok(()) => batch.len(),
+            // The failed file is rolled back. Running it alone gives the usual error.
+            Err(failure) if is_refusal(&failure, "migration-failed") => {
+                let (_, now) = self.settled_records().await?;
+                self.runs_alone = true;
+                pending.len().saturating_sub(now.select(State::is_pending).len())
+            }
+            Err(failure) => return Err(failure),
+        };
         self.changed
             .extend(batch.iter().take(done).map(|it| it.file.name.clone()));
         Ok(true)
@@ -266,33 +278,37 @@ impl Run<'_> {
         }
         let schema = planning::fetch_schema(&records.primary, &self.args.database).await;
         // If another client has applied the file meanwhile, the dump and the plan could report false errors.
-        self.ensure_unchanged(records, false).await?;
+        self.ensure_unchanged(records, ReadMode::ReadOnly).await?;
         let mut steps = self.plan(schema?, &[migration])?;
         checks::check_dangers(self.args, &steps)?;
         confirm(
             &format!("Apply {:?} to database {:?}?", file.name, self.args.database),
             self.args.yes,
         )?;
-        let mut own = steps.split_off(1);
+        let mut file_steps = steps.split_off(1);
         let path = self.args.directory.join(&file.name).display().to_string();
-        append_record(&mut own, &path, series.finish(migration));
-        let start = series.start(migration, own.len() == 1);
-        own.insert(0, records::step(start.sql, start.undo));
-        let result = self.execute(records, series, &rollouts::name(file), own).await;
+        append_record(&mut file_steps, &path, series.finish(migration));
+        let start = series.start(migration, file_steps.len() == 1);
+        file_steps.insert(0, records::step(start.sql, start.undo));
+        let result = self
+            .execute(records, series, &rollouts::name(file), file_steps)
+            .await;
         // If a second client applied the file first, a third may have discarded this rollout.
-        if matches!(&result, Err(Failure::Refused { id, .. }) if id == "rollout-aborted") {
-            let (_, now) = self.settled_records().await?;
-            if now
-                .select(|state| state == State::Applied)
-                .iter()
-                .any(|other| other.version == migration.version)
-            {
-                return Ok(());
-            }
+        let was_aborted = result
+            .as_ref()
+            .is_err_and(|failure| is_refusal(failure, "rollout-aborted"));
+        if was_aborted && self.is_applied_now(migration).await? {
+            return Ok(());
         }
         result?;
         self.changed.insert(file.name.clone());
         Ok(())
+    }
+
+    async fn is_applied_now(&mut self, migration: &Migration) -> Result<bool, Failure> {
+        let (_, series) = self.settled_records().await?;
+        let applied = series.select(|state| state == State::Applied);
+        Ok(applied.iter().any(|other| other.version == migration.version))
     }
 
     /// Plans each pending file against the schema that its predecessors are expected to leave.
@@ -303,8 +319,8 @@ impl Run<'_> {
         checks::check_dangers(self.args, &self.plan(schema, &series.select(State::is_pending))?)
     }
 
-    /// Runs one rollout for `--baseline`, `--mark-applied` or `--mark-pending`. Returns true if none was needed.
-    async fn mark(&mut self, records: &Records, series: &Series, version: &str) -> Result<bool, Failure> {
+    /// Runs one rollout for `--baseline`, `--mark-applied` or `--mark-pending`.
+    async fn mark(&mut self, records: &Records, series: &Series, version: &str) -> Result<Progress, Failure> {
         let target = series.position(version).ok_or_else(|| {
             let example = series.migrations.first().map(|it| it.file.name.as_str());
             Failure::usage(format!(
@@ -312,26 +328,49 @@ impl Run<'_> {
                 example.unwrap_or_default()
             ))
         })?;
-        let (migration, statuses) = (&series.migrations[target], series.statuses());
-        let name = &migration.file.name;
         if self.args.mark_pending.is_some() {
-            match statuses[target].state {
-                state if state.is_pending() => return Ok(true),
-                State::Dirty => self.confirm_once(&format!(
-                    "Mark {name:?} as pending, so that all of it runs again?"
-                ))?,
-                _ => {
-                    return Err(Failure::refused(
-                        "migration-not-dirty",
-                        format!("file {name:?} is completely applied"),
-                    ));
-                }
-            }
-            self.change_records(records, series, series.mark_pending(migration))
-                .await?;
-            self.changed.insert(name.clone());
-            return Ok(false);
+            self.mark_pending(records, series, target).await
+        } else {
+            self.mark_applied(records, series, target).await
         }
+    }
+
+    /// Marks the dirty file at position `target` as pending.
+    async fn mark_pending(
+        &mut self,
+        records: &Records,
+        series: &Series,
+        target: usize,
+    ) -> Result<Progress, Failure> {
+        let migration = &series.migrations[target];
+        let name = &migration.file.name;
+        let state = series.statuses()[target].state;
+        if state.is_pending() {
+            return Ok(Progress::NothingLeft);
+        }
+        if state != State::Dirty {
+            return Err(Failure::refused(
+                "migration-not-dirty",
+                format!("file {name:?} is completely applied"),
+            ));
+        }
+        self.confirm_once(&format!(
+            "Mark {name:?} as pending, so that all of it runs again?"
+        ))?;
+        self.change_records(records, series, series.mark_pending(migration))
+            .await?;
+        self.changed.insert(name.clone());
+        Ok(Progress::RanRollout)
+    }
+
+    /// Marks the file at position `target` as applied, or with `--baseline` the pending files up to it.
+    async fn mark_applied(
+        &mut self,
+        records: &Records,
+        series: &Series,
+        target: usize,
+    ) -> Result<Progress, Failure> {
+        let statuses = series.statuses();
         let is_wanted = |at: usize| match statuses[at].state {
             State::Applied => false,
             // Otherwise these files would become gaps in the history.
@@ -348,12 +387,13 @@ impl Run<'_> {
                 !matches!(state, State::Dirty | State::Edited)
             })?;
         }
-        if !wanted.is_empty() {
-            self.record_as_applied(records, series, &wanted).await?;
-            self.changed
-                .extend(wanted.iter().map(|migration| migration.file.name.clone()));
+        if wanted.is_empty() {
+            return Ok(Progress::NothingLeft);
         }
-        Ok(wanted.is_empty())
+        self.record_as_applied(records, series, &wanted).await?;
+        self.changed
+            .extend(wanted.iter().map(|migration| migration.file.name.clone()));
+        Ok(Progress::RanRollout)
     }
 
     /// Records the first `FILES_PER_RECORD` of `migrations`.
@@ -392,12 +432,6 @@ impl Run<'_> {
                 &json!({ "tool": series.tool.name(), "table": table, "files": files.collect::<Vec<_>>() }),
             );
         }
-        let mut states: Vec<&str> = statuses.iter().map(|status| status.state.name()).collect();
-        states.sort_unstable();
-        let counts: Vec<String> = states
-            .chunk_by(PartialEq::eq)
-            .map(|same| format!("{} {}", same.len(), same[0]))
-            .collect();
         let verb = if self.args.marked_version().is_some() {
             "marked"
         } else {
@@ -407,7 +441,18 @@ impl Run<'_> {
             "{verb} {}; database {:?} has {}",
             counted(self.changed.len(), "file"),
             self.args.database,
-            counts.join(", ")
+            count_by_state(&statuses)
         ))
     }
+}
+
+/// Returns a text such as `3 applied, 1 pending`.
+fn count_by_state(statuses: &[Status]) -> String {
+    let mut states: Vec<&str> = statuses.iter().map(|status| status.state.name()).collect();
+    states.sort_unstable();
+    let counts: Vec<String> = states
+        .chunk_by(PartialEq::eq)
+        .map(|same| format!("{} {}", same.len(), same[0]))
+        .collect();
+    counts.join(", ")
 }

@@ -13,6 +13,7 @@ use crate::session::Intent;
 use ddl::plan::Step;
 use proto::rollout::{SchemaReply, TraceReply, TraceRequest, Traced};
 use serde::Serialize;
+use std::collections::BTreeMap;
 
 /// Show the steps of a schema change and test them on an empty copy of the schema
 ///
@@ -37,17 +38,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let trace = if args.no_trace || planned.steps.is_empty() {
         None
     } else {
-        let request = TraceRequest {
-            database: args.scripts.database.clone(),
-            steps: planning::steps_to_proto(&planned.steps),
-        };
-        let session = agents::session_without_timeout(globals)?;
-        Some(
-            call_rollout(&session, Intent::Read, async |mut client| {
-                client.trace(request.clone()).await
-            })
-            .await?,
-        )
+        Some(trace_steps(globals, &args.scripts.database, &planned.steps).await?)
     };
     let plan_view = plan_output(&planned, trace.as_ref(), &args.scripts.database);
     match globals.output {
@@ -67,6 +58,18 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 .to_owned(),
         }),
     }
+}
+
+async fn trace_steps(globals: &Globals, database: &str, steps: &[Step]) -> Result<TraceReply, Failure> {
+    let request = TraceRequest {
+        database: database.to_owned(),
+        steps: planning::steps_to_proto(steps),
+    };
+    let session = agents::session_without_timeout(globals)?;
+    call_rollout(&session, Intent::Read, async |mut client| {
+        client.trace(request.clone()).await
+    })
+    .await
 }
 
 #[derive(Serialize)]
@@ -95,7 +98,7 @@ struct StepOutput {
     resumed: &'static str,
     undo: Vec<String>,
     /// The lock mode on each relation.
-    locks: std::collections::BTreeMap<String, String>,
+    locks: BTreeMap<String, String>,
     /// The step has no lock timeout, because waiting for its locks does not block reads or writes.
     waits_without_limit: bool,
     /// The tables that the step rewrites.
@@ -141,42 +144,71 @@ fn plan_output(planned: &PlannedRollout, trace: Option<&TraceReply>, database: &
     }
 }
 
-/// Combines a step's static analysis with its trace. If the trace succeeded, its observations replace the predictions.
-fn step_output(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> StepOutput {
-    let forecast = estimate::estimate_step(step, traced, schema);
-    // The map keeps the last, and thus the strongest, lock on each relation.
-    let mut by_strength = step.locks.clone();
-    by_strength.sort_by_key(|(_, mode)| agent_core::rollout::lock_strength(mode));
-    let predicted_locks: std::collections::BTreeMap<String, String> = by_strength
-        .iter()
-        .map(|(name, mode)| (ddl::model::display_name(name).to_owned(), mode.clone()))
-        .collect();
-    // Use the trace only if the step was run (`not_traced` gives no reason) and raised no error.
-    let observed = traced.filter(|trace| trace.not_traced.is_empty() && trace.error.is_empty());
-    let mut differences = Vec::new();
-    let (mut locks, mut rewrites, mut scans) =
-        (predicted_locks.clone(), step.rewrites.clone(), step.scans.clone());
-    // Note where the observed locks and rewrites contradict the predictions, and then adopt the observations.
-    if let Some(observed) = observed {
-        for lock in &observed.locks {
-            match predicted_locks.get(&lock.relation) {
-                Some(mode) if *mode != lock.mode => {
-                    differences.push(format!(
-                        "{}: {} predicted from the SQL text, {} observed on the server",
-                        lock.relation, mode, lock.mode
-                    ));
-                }
-                _ => {}
-            }
-            locks.insert(lock.relation.clone(), lock.mode.clone());
+/// What a step does to the relations that it touches.
+struct Effects {
+    locks: BTreeMap<String, String>,
+    rewrites: Vec<String>,
+    scans: Vec<String>,
+}
+
+impl Effects {
+    fn predicted(step: &Step) -> Effects {
+        // The map keeps the last, and thus the strongest, lock on each relation.
+        let mut by_strength = step.locks.clone();
+        by_strength.sort_by_key(|(_, mode)| agent_core::rollout::lock_strength(mode));
+        Effects {
+            locks: by_strength
+                .iter()
+                .map(|(name, mode)| (ddl::model::display_name(name).to_owned(), mode.clone()))
+                .collect(),
+            rewrites: step.rewrites.clone(),
+            scans: step.scans.clone(),
         }
-        for name in observed.rewrites.iter().filter(|name| !rewrites.contains(name)) {
+    }
+
+    /// Describes the observed locks and rewrites that contradict these predictions.
+    fn differences_from(&self, observed: &Traced) -> Vec<String> {
+        let mut differences = Vec::new();
+        for lock in &observed.locks {
+            if let Some(mode) = self.locks.get(&lock.relation)
+                && *mode != lock.mode
+            {
+                differences.push(format!(
+                    "{}: {} predicted from the SQL text, {} observed on the server",
+                    lock.relation, mode, lock.mode
+                ));
+            }
+        }
+        for name in observed
+            .rewrites
+            .iter()
+            .filter(|name| !self.rewrites.contains(name))
+        {
             differences.push(format!(
                 "{name} is rewritten, which was not predicted from the SQL text"
             ));
         }
-        rewrites.clone_from(&observed.rewrites);
-        scans.clone_from(&observed.scans);
+        differences
+    }
+
+    fn adopt(&mut self, observed: &Traced) {
+        for lock in &observed.locks {
+            self.locks.insert(lock.relation.clone(), lock.mode.clone());
+        }
+        self.rewrites.clone_from(&observed.rewrites);
+        self.scans.clone_from(&observed.scans);
+    }
+}
+
+/// Combines a step's static analysis with its trace. If the trace succeeded, its observations replace the predictions.
+fn step_output(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> StepOutput {
+    let forecast = estimate::estimate_step(step, traced, schema);
+    let mut effects = Effects::predicted(step);
+    let mut differences = Vec::new();
+    let successful_trace = traced.filter(|trace| trace.not_traced.is_empty() && trace.error.is_empty());
+    if let Some(observed) = successful_trace {
+        differences = effects.differences_from(observed);
+        effects.adopt(observed);
     }
     StepOutput {
         path: step.path.clone(),
@@ -187,10 +219,10 @@ fn step_output(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> St
         class: step.class.name(),
         resumed: step.class.resume_description(),
         undo: step.undo.clone(),
-        locks,
+        locks: effects.locks,
         waits_without_limit: step.may_wait_for_locks,
-        rewrites,
-        scans,
+        rewrites: effects.rewrites,
+        scans: effects.scans,
         differences,
         said_by_the_server: traced.map(|trace| trace.said.clone()).unwrap_or_default(),
         error: traced.map(|trace| trace.error.clone()).unwrap_or_default(),
@@ -231,18 +263,7 @@ fn warnings(step: &Step, schema: &SchemaReply) -> Vec<String> {
 
 /// Formats the plan for people: a headline, then each step's SQL, followed by labeled rows of facts about it.
 fn text(plan: &PlanOutput) -> String {
-    let mut lines = vec![format!(
-        "{} in {}, PostgreSQL {}, schema read from {}{}",
-        units::counted(plan.steps.len(), "step"),
-        plan.database,
-        plan.server_version / 10_000,
-        plan.schema_of,
-        if plan.traced_on.is_empty() {
-            ", not traced".to_owned()
-        } else {
-            format!(", traced on {}", plan.traced_on)
-        }
-    )];
+    let mut lines = vec![headline(plan)];
     for (number, step) in plan.steps.iter().enumerate() {
         lines.push(String::new());
         let safer = if step.rewritten { ", in a safer form" } else { "" };
@@ -252,73 +273,87 @@ fn text(plan: &PlanOutput) -> String {
                 .iter()
                 .map(|sql| format!("     {};", sql.replace('\n', "\n     "))),
         );
-        // A row without text is omitted. An empty label continues the previous row.
-        let mut add_row = |label: &str, text: String| {
+        for (label, text) in step_rows(step) {
             if !text.is_empty() {
                 lines.push(format!("   {label:<9} {text}"));
             }
-        };
-        add_row("error", step.error.clone());
-        add_row("settings", step.settings.join("; "));
-        for note in &step.atomicity {
-            add_row("atomicity", note.clone());
-        }
-        let locks: Vec<String> = step
-            .locks
-            .iter()
-            .map(|(name, mode)| format!("{name} {mode}"))
-            .collect();
-        add_row("locks", locks.join(", "));
-        if step.waits_without_limit {
-            add_row(
-                "",
-                "no lock timeout: waiting for these locks does not block reads or writes".to_owned(),
-            );
-        } else if !locks.is_empty() {
-            add_row(
-                "",
-                "requested with a lock timeout of 0.1 to 0.8 s per attempt, when there are no blockers"
-                    .to_owned(),
-            );
-        }
-        add_row("rewrites", step.rewrites.join(", "));
-        add_row("reads", step.scans.join(", "));
-        let forecast = &step.forecast;
-        if forecast.seconds > 0 || forecast.wal_bytes > 0 {
-            // `stops_others_seconds` is how long the step is expected to block other sessions.
-            let blocking_note = match forecast.stops_others_seconds {
-                0 => String::new(),
-                seconds => format!("; other sessions are blocked for {seconds} s"),
-            };
-            add_row(
-                "forecast",
-                format!(
-                    "about {} s for {} in {} rows, {} of WAL, standby lag {} s{blocking_note} (rough estimate)",
-                    forecast.seconds,
-                    bytes(forecast.bytes),
-                    forecast.rows,
-                    bytes(forecast.wal_bytes),
-                    forecast.replica_lag_seconds
-                ),
-            );
-        }
-        add_row("standbys", forecast.standbys.clone());
-        add_row("resumed", step.resumed.to_owned());
-        if forecast.irreversible {
-            add_row("undo", "none: this step cannot be undone".to_owned());
-        } else {
-            add_row("undo", step.undo.join("; "));
-        }
-        add_row("untraced", step.not_traced.clone());
-        for difference in &step.differences {
-            add_row("differs", difference.clone());
-        }
-        for warning in &step.warnings {
-            add_row("warning", warning.clone());
-        }
-        for finding in &step.findings {
-            add_row(finding.rule, finding.message.clone());
         }
     }
     lines.join("\n")
+}
+
+fn headline(plan: &PlanOutput) -> String {
+    let trace = match plan.traced_on.as_str() {
+        "" => "not traced".to_owned(),
+        node => format!("traced on {node}"),
+    };
+    format!(
+        "{} in {}, PostgreSQL {}, schema read from {}, {trace}",
+        units::counted(plan.steps.len(), "step"),
+        plan.database,
+        plan.server_version / 10_000,
+        plan.schema_of,
+    )
+}
+
+/// Returns the label and text of each row. An empty label continues the previous row, and an empty text omits the row.
+fn step_rows(step: &StepOutput) -> Vec<(&'static str, String)> {
+    let locks: Vec<String> = step
+        .locks
+        .iter()
+        .map(|(name, mode)| format!("{name} {mode}"))
+        .collect();
+    let undo = if step.forecast.irreversible {
+        "none: this step cannot be undone".to_owned()
+    } else {
+        step.undo.join("; ")
+    };
+    let mut rows = vec![
+        ("error", step.error.clone()),
+        ("settings", step.settings.join("; ")),
+    ];
+    rows.extend(step.atomicity.iter().map(|note| ("atomicity", note.clone())));
+    rows.extend([
+        ("locks", locks.join(", ")),
+        ("", describe_lock_timeout(step).to_owned()),
+        ("rewrites", step.rewrites.join(", ")),
+        ("reads", step.scans.join(", ")),
+        ("forecast", describe_forecast(&step.forecast)),
+        ("standbys", step.forecast.standbys.clone()),
+        ("resumed", step.resumed.to_owned()),
+        ("undo", undo),
+        ("untraced", step.not_traced.clone()),
+    ]);
+    rows.extend(step.differences.iter().map(|text| ("differs", text.clone())));
+    rows.extend(step.warnings.iter().map(|text| ("warning", text.clone())));
+    rows.extend(step.findings.iter().map(|it| (it.rule, it.message.clone())));
+    rows
+}
+
+fn describe_lock_timeout(step: &StepOutput) -> &'static str {
+    if step.waits_without_limit {
+        "no lock timeout: waiting for these locks does not block reads or writes"
+    } else if step.locks.is_empty() {
+        ""
+    } else {
+        "requested with a lock timeout of 0.1 to 0.8 s per attempt, when there are no blockers"
+    }
+}
+
+fn describe_forecast(forecast: &StepEstimate) -> String {
+    if forecast.seconds == 0 && forecast.wal_bytes == 0 {
+        return String::new();
+    }
+    let blocking_note = match forecast.stops_others_seconds {
+        0 => String::new(),
+        seconds => format!("; other sessions are blocked for {seconds} s"),
+    };
+    format!(
+        "about {} s for {} in {} rows, {} of WAL, standby lag {} s{blocking_note} (rough estimate)",
+        forecast.seconds,
+        bytes(forecast.bytes),
+        forecast.rows,
+        bytes(forecast.wal_bytes),
+        forecast.replica_lag_seconds
+    )
 }

@@ -158,26 +158,24 @@ async fn read_once(
     executor: String,
     request: &MigrationsRequest,
 ) -> Result<Option<Records>, Failure> {
-    let mut are_all_old = None;
+    let (mut found_old_agent, mut found_current_agent) = (false, false);
     for agent in session.each_agent() {
         match ask(agent.with_min_timeout(READ_TIMEOUT), request).await {
-            Ok(None) => are_all_old = are_all_old.or(Some(true)),
+            Ok(None) => found_old_agent = true,
             Err(Failure::Unreachable { .. }) => {}
-            Err(failure) if is_transient(&failure) => are_all_old = Some(false),
+            Err(failure) if is_transient(&failure) => found_current_agent = true,
             result => return result,
         }
     }
-    let mut result = Err(Failure::refused("not-the-primary", "the cluster has no primary"));
-    if !executor.is_empty() {
-        result = ask(session.for_endpoint(executor, READ_TIMEOUT), request).await;
+    let result = if executor.is_empty() {
+        Err(Failure::refused("not-the-primary", "the cluster has no primary"))
+    } else {
+        ask(session.for_endpoint(executor, READ_TIMEOUT), request).await
+    };
+    match result {
+        Err(_) if found_old_agent && !found_current_agent => Ok(None),
+        result => result,
     }
-    result.or_else(|failure| {
-        if are_all_old == Some(true) {
-            Ok(None)
-        } else {
-            Err(failure)
-        }
-    })
 }
 
 async fn ask(agent: Session, request: &MigrationsRequest) -> Result<Option<Records>, Failure> {

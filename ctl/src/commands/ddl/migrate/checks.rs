@@ -79,42 +79,63 @@ pub fn check_series(
     // This comes first, because a pending callback also looks like a file that is out of order.
     series.check_supported(directory)?;
     check_states(&series.statuses(), |state| args.allow.contains(&state.name()))?;
-    if let Some(table) = unmaintained_table(args, directory, series, records) {
-        let run = Series::run_by_tool(directory, &table)?;
-        if let Some(last) = series
-            .select(State::is_pending)
-            .iter()
-            .rfind(|it| run.contains(&it.file.name))
-        {
-            return stop(
-                OTHER_HISTORY,
-                format!(
-                    "file {:?} is already applied, according to table {}",
-                    last.file.name, table.name
-                ),
-                &format!(
-                    "Record it with --baseline {}, and add --tool {} to maintain that table.",
-                    last.file.name, directory.tool
-                ),
-            );
+    check_unmaintained_table(args, directory, series, records)?;
+    check_other_tables(args, series, records)
+}
+
+/// Fails if the directory's tool has run a file that is pending according to the history.
+fn check_unmaintained_table(
+    args: &Args,
+    directory: &Directory,
+    series: &Series,
+    records: &Records,
+) -> Result<(), Failure> {
+    let Some(table) = unmaintained_table(args, directory, series, records) else {
+        return Ok(());
+    };
+    let run_by_tool = Series::run_by_tool(directory, &table)?;
+    let pending = series.select(State::is_pending);
+    let Some(last) = pending.iter().rfind(|it| run_by_tool.contains(&it.file.name)) else {
+        return Ok(());
+    };
+    stop(
+        OTHER_HISTORY,
+        format!(
+            "file {:?} is already applied, according to table {}",
+            last.file.name, table.name
+        ),
+        &format!(
+            "Record it with --baseline {}, and add --tool {} to maintain that table.",
+            last.file.name, directory.tool
+        ),
+    )
+}
+
+/// Fails if no file is recorded, although the database has another version table.
+fn check_other_tables(args: &Args, series: &Series, records: &Records) -> Result<(), Failure> {
+    if !series.is_new() || args.allow.contains(&OTHER_HISTORY) {
+        return Ok(());
+    }
+    let mut names: Vec<&String> = Vec::new();
+    for table in &records.reply.tables {
+        let is_used = !table.columns.is_empty() && table.rows.as_deref() != Some("[]");
+        if is_used {
+            names.push(&table.name);
+        }
+        // With --search-path, the tables in other schemas are those of other tenants.
+        if args.search_path.is_none() {
+            names.extend(&table.namesakes);
         }
     }
-    // With --search-path, the tables in other schemas are those of other tenants.
-    let others = records.reply.tables.iter().flat_map(|table| {
-        let is_used = !table.columns.is_empty() && table.rows.as_deref() != Some("[]");
-        let namesakes = table.namesakes.iter().filter(|_| args.search_path.is_none());
-        is_used.then_some(&table.name).into_iter().chain(namesakes)
-    });
-    let other = others.filter(|name| **name != series.name).min();
-    if let Some(other) = other.filter(|_| series.is_new() && !args.allow.contains(&OTHER_HISTORY)) {
-        return stop(
-            OTHER_HISTORY,
-            format!("no file is recorded as applied, but the database has the version table {other}"),
-            "Record the files that have run with --baseline VERSION. If the directory's tool keeps that \
-             table, select it with --tool, --table and --search-path instead. If it is unrelated, use --allow other-history.",
-        );
-    }
-    Ok(())
+    let Some(other) = names.into_iter().filter(|name| **name != series.name).min() else {
+        return Ok(());
+    };
+    stop(
+        OTHER_HISTORY,
+        format!("no file is recorded as applied, but the database has the version table {other}"),
+        "Record the files that have run with --baseline VERSION. If the directory's tool keeps that \
+         table, select it with --tool, --table and --search-path instead. If it is unrelated, use --allow other-history.",
+    )
 }
 
 /// Returns the table of the directory's tool, if only the history records the files.
@@ -151,15 +172,14 @@ pub fn check_schema(
         .table
         .as_ref()
         .is_some_and(|name| !ddl::migrate::split_name(name).0.is_empty());
+    if !is_qualified || schema == default || args.search_path.is_some() {
+        return Ok(());
+    }
     // A schema that has only the version table of files that have run here is not their target.
     let has_siblings = tables
         .iter()
         .any(|it| *it != series.name && ddl::migrate::split_name(it).0 == schema);
-    if !is_qualified
-        || schema == default
-        || args.search_path.is_some()
-        || series.is_only_user_of_its_files() && !has_siblings
-    {
+    if series.is_only_user_of_its_files() && !has_siblings {
         return Ok(());
     }
     stop(

@@ -42,16 +42,11 @@ pub fn tables(args: &Args, directory: &Directory) -> Vec<String> {
 
 fn requested_table(args: &Args) -> Option<String> {
     let name = args.table.as_ref()?;
-    Some(
-        match args
-            .search_path
-            .as_ref()
-            .filter(|_| ddl::migrate::split_name(name).0.is_empty())
-        {
-            Some(path) => format!("{}.{name}", pg_quote::identifier(path.first())),
-            None => name.clone(),
-        },
-    )
+    let is_qualified = !ddl::migrate::split_name(name).0.is_empty();
+    Some(match &args.search_path {
+        Some(path) if !is_qualified => format!("{}.{name}", pg_quote::identifier(path.first())),
+        _ => name.clone(),
+    })
 }
 
 pub fn table_of(args: &Args, tool: Tool, records: &Records) -> Option<VersionTable> {
@@ -62,26 +57,25 @@ pub fn table_of(args: &Args, tool: Tool, records: &Records) -> Option<VersionTab
 /// Matches the files with their records.
 pub fn series(args: &Args, directory: &Directory, records: &Records) -> Result<Series, Failure> {
     let (tool, schema) = (directory.tool, records.other_schema(args.search_path.as_ref()));
-    let without_table = Series::new(directory, None, records.history.clone(), schema)?;
-    // A directory stays with the record that it has. Release 0.5.0 maintained the tables of four tools only.
-    let stays_without = |table: &VersionTable| match tool {
-        _ if args.tool.is_some() || args.table.is_some() => args.tool == Some(Tool::None),
-        Tool::GolangMigrate | Tool::Goose | Tool::Sqlx | Tool::Dbmate => {
-            !tool.owns(table) && !without_table.is_new()
+    let series_with =
+        |table: Option<&VersionTable>| Series::new(directory, table, records.history.clone(), schema);
+    let without_table = series_with(None)?;
+    let uses_table = |table: &VersionTable| {
+        if args.tool.is_some() || args.table.is_some() {
+            return args.tool != Some(Tool::None);
         }
-        _ => {
-            let with_table = Series::new(directory, Some(table), records.history.clone(), schema);
-            let is_adopted = with_table.is_ok_and(|it| it.has_history());
-            !is_adopted && !without_table.select(|state| !state.is_pending()).is_empty()
+        // A directory stays with the record that it has. Release 0.5.0 maintained the tables of four tools only.
+        if matches!(
+            tool,
+            Tool::GolangMigrate | Tool::Goose | Tool::Sqlx | Tool::Dbmate
+        ) {
+            return tool.owns(table) || without_table.is_new();
         }
+        let is_adopted = series_with(Some(table)).is_ok_and(|it| it.has_history());
+        is_adopted || without_table.select(|state| !state.is_pending()).is_empty()
     };
-    match table_of(args, tool, records).filter(|table| !stays_without(table)) {
-        Some(table) => Ok(Series::new(
-            directory,
-            Some(&table),
-            records.history.clone(),
-            schema,
-        )?),
+    match table_of(args, tool, records).filter(uses_table) {
+        Some(table) => Ok(series_with(Some(&table))?),
         None if args.table.is_some() => Err(Failure::usage(
             "--table requires a tool that has a version table; specify --tool",
         )),

@@ -12,6 +12,8 @@ use ddl::plan::{PlanOptions, Planner, Step, append_record, single_transaction};
 use proto::rollout::SchemaReply;
 use std::collections::BTreeSet;
 
+/// The room for everything in a batch other than the steps of its files.
+const RESERVED_BYTES: usize = 4096;
 /// The room for the settings that each step of a batch gets later.
 const SETTINGS_BYTES: usize = 200;
 
@@ -29,20 +31,13 @@ impl Origin {
     pub(super) async fn read(args: &Args, records: &Records, series: &Series) -> Result<Origin, Failure> {
         let schema = planning::fetch_schema(&records.primary, &args.database).await?;
         let major_version = planning::major_version(&schema);
-        let names = move || {
-            BTreeSet::from_iter(
-                planning::catalog(&schema, None)
-                    .tables
-                    .keys()
-                    .map(|it| it.display_name()),
-            )
-        };
-        let tables = planning::with_large_stack(names)?;
+        let tables: BTreeSet<String> = planning::with_large_stack(move || {
+            let catalog = planning::catalog(&schema, None);
+            catalog.tables.keys().map(|it| it.display_name()).collect()
+        })?;
+        let version_table = ddl::model::display_name(&series.name);
         Ok(Origin {
-            is_empty: series.is_new()
-                && tables
-                    .iter()
-                    .all(|it| it == ddl::model::display_name(&series.name)),
+            is_empty: series.is_new() && tables.iter().all(|it| it == version_table),
             was_new: series.is_new(),
             tables,
             major_version,
@@ -91,24 +86,24 @@ impl Run<'_> {
         let (texts, lint) = self.scripts(migrations, planning::major_version(&schema));
         let (origin, search_path) = (self.origin.clone(), self.args.search_path.clone());
         let is_empty = origin.as_ref().is_some_and(|it| it.is_empty);
-        let runs_alone = self.runs_alone;
+        // A file that has failed among others gets its real steps, and with them its real error.
+        let prefers_single_step = is_empty && !self.runs_alone;
         let options = PlanOptions {
             lint,
             as_written: self.args.as_written || is_empty,
         };
         let planned = planning::with_large_stack(move || {
             let mut catalog = planning::catalog(&schema, search_path.as_ref());
-            origin
-                .iter()
-                .for_each(|origin| origin.mark_new_tables(&mut catalog));
+            if let Some(origin) = &origin {
+                origin.mark_new_tables(&mut catalog);
+            }
             let mut planner = Planner::new(catalog);
             let plan = |(path, text): &(String, String)| {
                 let planned = planner.plan(path, text, &options);
-                // A file that has failed among others gets its real steps, and with them its real error.
-                let as_written = (is_empty && !runs_alone)
-                    .then(|| single_transaction(path, text, &options.lint))
-                    .flatten();
-                as_written.map_or(planned, |step| Ok(vec![step]))
+                if prefers_single_step && let Some(step) = single_transaction(path, text, &options.lint) {
+                    return Ok(vec![step]);
+                }
+                planned
             };
             Vec::from_iter(texts.iter().map(plan))
         })?;
@@ -116,10 +111,9 @@ impl Run<'_> {
         for (migration, steps) in migrations.iter().zip(planned) {
             let mut steps = steps.map_err(planning::report_errors)?;
             stored_statements::shrink(&steps)?;
-            steps
-                .iter_mut()
-                .filter(|_| is_empty)
-                .for_each(|step| step.findings.clear());
+            if is_empty {
+                steps.iter_mut().for_each(|step| step.findings.clear());
+            }
             steps.insert(
                 0,
                 records::step(vec!["(check that the file is pending)".to_owned()], Vec::new()),
@@ -133,7 +127,8 @@ impl Run<'_> {
 
     /// Returns the step that checks the records, and one for each of the leading files that fit into a batch.
     pub(super) fn batch_steps(&self, series: &Series, pending: &[&Migration]) -> Result<Vec<Step>, Failure> {
-        let Some((origin, first)) = self.origin.as_ref().filter(|it| it.is_empty).zip(pending.first()) else {
+        let empty_origin = self.origin.as_ref().filter(|it| it.is_empty);
+        let (Some(origin), Some(first)) = (empty_origin, pending.first()) else {
             return Ok(Vec::new());
         };
         let pending = &pending[..pending.len().min(agent_core::cluster::ROLLOUT_STEPS_MAX - 1)];
@@ -141,7 +136,7 @@ impl Run<'_> {
         let records = Vec::from_iter(pending.iter().map(|it| series.finish(it)));
         let mut steps = vec![records::step(series.start(first, true).sql, Vec::new())];
         planning::with_large_stack(move || {
-            let mut bytes = 4096;
+            let mut bytes = RESERVED_BYTES;
             for ((path, text), record) in texts.iter().zip(records) {
                 let Some(step) = single_transaction(path, text, &options) else {
                     break;

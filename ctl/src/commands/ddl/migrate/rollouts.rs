@@ -19,6 +19,20 @@ const PREFIX: &str = "migrate: ";
 const BATCH_PREFIX: &str = "migrate: batch of ";
 const CHANGED_ID: &str = "migrations-changed";
 
+/// Whether the agent first creates `pgctl.migrations` if it does not exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadMode {
+    ReadOnly,
+    Prepare,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Command {
+    Resume,
+    /// Also reverts the completed steps, unless the rollout is a batch.
+    Abort,
+}
+
 /// Returns the name of a file's rollout, by which a later invocation recognizes the same contents.
 pub fn name(file: &File) -> String {
     format!("{PREFIX}{} ({:.12})", file.name, file.checksum)
@@ -30,7 +44,21 @@ pub fn batch_name(first: &File, count: usize) -> String {
 
 /// Returns whether another client caused the failure by changing the records.
 pub fn is_overtaken(failure: &Failure) -> bool {
-    matches!(failure, Failure::Refused { id, .. } if id == CHANGED_ID)
+    is_refusal(failure, CHANGED_ID)
+}
+
+pub fn is_refusal(failure: &Failure, expected_id: &str) -> bool {
+    matches!(failure, Failure::Refused { id, .. } if id == expected_id)
+}
+
+/// Returns whether a rollout failed in its own check of the records.
+fn reports_concurrent_change(failure: &Failure) -> bool {
+    match failure {
+        Failure::Refused { id, message, .. } => {
+            id == "migration-failed" && message.contains(CONCURRENT_CHANGE)
+        }
+        _ => false,
+    }
 }
 
 fn changed() -> Failure {
@@ -39,16 +67,15 @@ fn changed() -> Failure {
 
 /// Returns whether no statement of the file has taken effect. An abort removes an unfinished index.
 fn has_no_effect(rollout: &RolloutState) -> bool {
-    rollout.name.starts_with(BATCH_PREFIX)
-        || rollout
-            .steps
-            .iter()
-            .skip(1)
-            .all(|step| match StepProgress::from_name(&step.state) {
-                Some(StepProgress::Waiting) => true,
-                Some(StepProgress::Begun) => step.class == "create-index",
-                Some(StepProgress::Done) | None => false,
-            })
+    if rollout.name.starts_with(BATCH_PREFIX) {
+        return true;
+    }
+    let mut file_steps = rollout.steps.iter().skip(1);
+    file_steps.all(|step| match StepProgress::from_name(&step.state) {
+        Some(StepProgress::Waiting) => true,
+        Some(StepProgress::Begun) => step.class == "create-index",
+        Some(StepProgress::Done) | None => false,
+    })
 }
 
 fn partly_applied(rollout: &RolloutState) -> Failure {
@@ -61,12 +88,27 @@ fn partly_applied(rollout: &RolloutState) -> Failure {
     }
 }
 
+/// Reports a wait once for as long as its subject stays the same.
+#[derive(Default)]
+struct WaitNotice {
+    subject: Option<String>,
+}
+
+impl WaitNotice {
+    fn print(&mut self, subject: &str, text: &str) {
+        if self.subject.as_deref() != Some(subject) {
+            self.subject = Some(subject.to_owned());
+            eprintln!("{text}");
+        }
+    }
+}
+
 impl Run<'_> {
-    async fn read(&self, prepare: bool) -> Result<Records, Failure> {
+    async fn read(&self, mode: ReadMode) -> Result<Records, Failure> {
         let request = MigrationsRequest {
             database: self.args.database.clone(),
             tables: directory::tables(self.args, &self.directory),
-            prepare,
+            prepare: mode == ReadMode::Prepare,
         };
         let records = records::read(&self.session, &request).await?;
         records.ok_or_else(|| {
@@ -79,49 +121,56 @@ impl Run<'_> {
 
     /// Returns the records once no rollout is unfinished.
     pub(super) async fn settled_records(&mut self) -> Result<(Records, Series), Failure> {
-        let mut awaited = None;
+        let mut notice = WaitNotice::default();
         loop {
-            let records = self.read(false).await?;
+            let records = self.read(ReadMode::ReadOnly).await?;
             match records.unfinished_rollout() {
                 Some(rollout) if records.reply.changing => {
-                    if awaited.replace(rollout.id.clone()).as_ref() != Some(&rollout.id) {
-                        eprintln!("waiting for rollout {:?}", rollout.name);
-                    }
+                    notice.print(&rollout.id, &format!("waiting for rollout {:?}", rollout.name));
                     wait_while_active(&records.primary, &rollout.id).await;
                 }
                 Some(rollout) => self.take_over(rollout, &records).await?,
                 None => {
                     self.directory = directory::read(self.args, &self.tree, Some(&records))?;
                     let series = directory::series(self.args, &self.directory, &records)?;
-                    // Some tools record a file before they run it.
-                    let keys = series.tool.lock_keys(&self.args.database, &series.name);
-                    let is_running = keys.iter().any(|key| records.reply.advisory_locks.contains(key));
-                    if !is_running || series.select(|state| state == State::Dirty).is_empty() {
+                    if !self.is_tool_running_file(&records, &series) {
                         return Ok((records, series));
                     }
-                    if awaited.replace(series.name.clone()).as_ref() != Some(&series.name) {
-                        eprintln!("waiting for {}, which is running a file", series.tool);
-                    }
+                    notice.print(
+                        &series.name,
+                        &format!("waiting for {}, which is running a file", series.tool),
+                    );
                     tokio::time::sleep(records::RETRY_DELAY).await;
                 }
             }
         }
     }
 
+    /// Some tools record a file before they run it, so it looks dirty while they hold their lock.
+    fn is_tool_running_file(&self, records: &Records, series: &Series) -> bool {
+        let keys = series.tool.lock_keys(&self.args.database, &series.name);
+        let holds_lock = keys.iter().any(|key| records.reply.advisory_locks.contains(key));
+        holds_lock && !series.select(|state| state == State::Dirty).is_empty()
+    }
+
     /// Discards or resumes a failed rollout of another invocation.
     async fn take_over(&mut self, rollout: &RolloutState, records: &Records) -> Result<(), Failure> {
-        let primary = &records.primary;
         let is_failed_migration = RolloutPhase::from_name(&rollout.phase) == Some(RolloutPhase::Failed)
             && rollout.name.starts_with(PREFIX);
         if !is_failed_migration || self.args.dry_run {
             return Err(records::blocked_by(rollout));
         }
         if has_no_effect(rollout) {
-            return command(primary, rollout, "abort").await;
+            return send(&records.primary, rollout, Command::Abort).await;
         }
         if rollout.database != self.args.database || self.args.marked_version().is_some() {
             return Err(records::blocked_by(rollout));
         }
+        self.resume(rollout, records).await
+    }
+
+    /// Resumes a partly applied rollout, if the directory still has its file with the same contents.
+    async fn resume(&mut self, rollout: &RolloutState, records: &Records) -> Result<(), Failure> {
         let Some(file) = self
             .directory
             .migrations
@@ -146,7 +195,7 @@ impl Run<'_> {
         }
         confirm(&format!("Resume rollout {:?}?", rollout.name), self.args.yes)?;
         eprintln!("resuming rollout {:?}", rollout.name);
-        command(primary, rollout, "resume").await?;
+        send(&records.primary, rollout, Command::Resume).await?;
         self.session.wait_until_visible().await;
         self.finish(&rollout.id).await?;
         self.changed.insert(file.name.clone());
@@ -154,8 +203,8 @@ impl Run<'_> {
     }
 
     /// Fails if another client has started or recorded something since `records` were read.
-    pub(super) async fn ensure_unchanged(&self, records: &Records, prepare: bool) -> Result<(), Failure> {
-        let now = self.read(prepare).await?;
+    pub(super) async fn ensure_unchanged(&self, records: &Records, mode: ReadMode) -> Result<(), Failure> {
+        let now = self.read(mode).await?;
         let is_same = now.unfinished_rollout().is_none()
             && now.history.revision == records.history.revision
             && now.reply.tables == records.reply.tables;
@@ -190,34 +239,26 @@ impl Run<'_> {
             records::take_lock_of(tool, &args.database, &table.name, &mut steps);
         }
         args.search_path.iter().for_each(|path| path.apply(&mut steps));
-        self.ensure_unchanged(records, true).await?;
-        match apply::submit(
-            &self.session,
-            name,
-            &self.args.database,
-            &steps,
-            &self.args.limits,
-        )
-        .await
+        self.ensure_unchanged(records, ReadMode::Prepare).await?;
+        let id = match apply::submit(&self.session, name, &args.database, &steps, &args.limits).await {
+            Ok((id, _)) => id,
+            Err(failure) if is_refusal(&failure, "rollout-under-way") => return Err(changed()),
+            Err(failure) => return Err(failure),
+        };
+        let result = self.finish(&id).await;
+        // Retry only if the records did change. A file that writes its own version would fail forever.
+        if result.as_ref().is_err_and(reports_concurrent_change) && self.have_records_changed(records).await?
         {
-            Ok((id, _)) => {
-                let result = self.finish(&id).await;
-                // Retry only if the records did change. A file that writes its own version would fail forever.
-                if matches!(&result, Err(Failure::Refused { id, message, .. }) if id == "migration-failed" && message.contains(CONCURRENT_CHANGE))
-                {
-                    let now = self.read(false).await?;
-                    if now.reply.changing
-                        || now.history.files != records.history.files
-                        || now.reply.tables != records.reply.tables
-                    {
-                        return Err(changed());
-                    }
-                }
-                result
-            }
-            Err(Failure::Refused { id, .. }) if id == "rollout-under-way" => Err(changed()),
-            Err(failure) => Err(failure),
+            return Err(changed());
         }
+        result
+    }
+
+    async fn have_records_changed(&self, before: &Records) -> Result<bool, Failure> {
+        let now = self.read(ReadMode::ReadOnly).await?;
+        Ok(now.reply.changing
+            || now.history.files != before.history.files
+            || now.reply.tables != before.reply.tables)
     }
 
     /// Follows a rollout to its end. One that fails without an effect is discarded, so that a corrected file can run.
@@ -229,7 +270,7 @@ impl Run<'_> {
         match RolloutPhase::from_name(&rollout.phase) {
             Some(RolloutPhase::Done) => Ok(()),
             Some(RolloutPhase::Failed) if has_no_effect(&rollout) => {
-                command(&self.session, &rollout, "abort").await?;
+                send(&self.session, &rollout, Command::Abort).await?;
                 wait_while_active(&self.session, id).await;
                 Err(Failure::Refused {
                     id: "migration-failed".to_owned(),
@@ -260,24 +301,29 @@ async fn wait_while_active(session: &Session, id: &str) {
             .await
             .ok()
             .and_then(|status| status.rollout);
-        if !current.is_some_and(|rollout| {
-            rollout.id == id
-                && matches!(
-                    RolloutPhase::from_name(&rollout.phase),
-                    Some(RolloutPhase::Running | RolloutPhase::Aborting { .. })
-                )
-        }) {
+        if !current.is_some_and(|rollout| rollout.id == id && is_active(&rollout)) {
             return;
         }
     }
 }
 
-/// Resumes `rollout`, or aborts and reverts it. Another invocation may have done so first.
-async fn command(session: &Session, rollout: &RolloutState, action: &str) -> Result<(), Failure> {
+fn is_active(rollout: &RolloutState) -> bool {
+    matches!(
+        RolloutPhase::from_name(&rollout.phase),
+        Some(RolloutPhase::Running | RolloutPhase::Aborting { .. })
+    )
+}
+
+/// Sends `command` to `rollout`. It is no error if another invocation has done so first.
+async fn send(session: &Session, rollout: &RolloutState, command: Command) -> Result<(), Failure> {
+    let order = match command {
+        Command::Resume => "resume",
+        Command::Abort => "abort",
+    };
     let request = DirectRequest {
         request: Session::request_id(),
-        order: action.to_owned(),
-        undo: action == "abort" && !rollout.name.starts_with(BATCH_PREFIX),
+        order: order.to_owned(),
+        undo: command == Command::Abort && !rollout.name.starts_with(BATCH_PREFIX),
         rollout: rollout.id.clone(),
         ..DirectRequest::default()
     };
