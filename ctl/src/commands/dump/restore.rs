@@ -5,12 +5,14 @@
 //!
 //! A dump whose `database` is empty holds the global objects, such as roles, as plain SQL for `psql`.
 
+mod partial;
+
 use super::globals;
 use crate::database_replacement::{LOAD_HINT, Replacement};
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::inapplicable::Inapplicable;
-use crate::load_destination::{Load, Objects, Pattern};
+use crate::load_destination::{Load, Objects};
 use crate::local_node::require_volume;
 use crate::new_file::NewFile;
 use crate::object_replacement::ObjectReplacement;
@@ -18,7 +20,7 @@ use crate::output::{self, Format};
 use crate::pg_tools;
 use crate::preflight::{Consent, Preflight, Unattended};
 use crate::repositories::{OpenedRepository, Repositories, RepositoryArgs, repository_failure};
-use crate::table_restore::{self, Archive, Entry, Psql, Report, Rows, Selection, Toc};
+use crate::table_restore::{self, Archive, Psql, Report, Rows, Selection};
 use clap::ArgGroup;
 use repository::{Dump, DumpFormat, Repository, dumps, extract_directory_dump, read_dump};
 use serde::Serialize;
@@ -97,33 +99,16 @@ struct Restored<'a> {
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let (format, which) = (globals.output, args.which.select(globals).await?);
-    // `which` selects the repository, and `incarnation_key` the part of it that belongs to this cluster.
     let opened = which.open().await?;
-    let found = dumps(&opened.repository, &opened.incarnation_key)
-        .await
-        .map_err(repository_failure)?;
-    let dump = found.into_iter().find(|dump| dump.id == args.id).ok_or_else(|| {
-        Failure::refused(
-            "no-such-dump",
-            format!(
-                "dump \"{}\" does not exist or is unfinished: see `pgctl dump list`",
-                args.id
-            ),
-        )
-    })?;
+    let dump = find_dump(&opened, &args.id).await?;
     check_options(globals, args, &dump)?;
     let needs_work_dir = args.needs_work_dir(&dump, args.jobs);
     if let Some(path) = args.file.as_ref().or(needs_work_dir.then_some(&args.work_dir)) {
         require_volume(&which.config, path)?;
     }
-    // Warn about the risks of letting `pg_restore --clean` replace existing objects.
     if args.clean && args.table.is_empty() && !dump.database.is_empty() {
-        eprintln!("warning: if the dump was taken on a standby, any unlogged tables will be empty");
-        if args.jobs > 1 && args.is_partial() {
-            eprintln!("warning: --jobs has no effect, because the schema is replaced in one transaction");
-        }
+        warn_about_clean(args);
     }
-    // Write to a file, load through a temporary directory, or stream into the database.
     match (&args.file, &args.dbname) {
         (Some(file), _) => {
             let new_file = NewFile::create(file, 0o600)?;
@@ -137,13 +122,12 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             write(&opened.repository, &dump, new_file).await?;
             report_written(format, &dump, file)
         }
-        (None, Some(dbname)) if dump.database.is_empty() => {
-            let target = approved_destination(format, args, &which, (&opened, &dump), dbname)?;
-            load_globals(&opened.repository, &dump, &target).await?;
-            report_loaded(format, &dump, Report::default())
-        }
-        (None, Some(dbname)) => {
-            let target = approved_destination(format, args, &which, (&opened, &dump), dbname)?;
+        (None, Some(connection)) => {
+            let target = approved_destination(format, args, &which, &opened, &dump, connection)?;
+            if dump.database.is_empty() {
+                load_globals(&opened.repository, &dump, &target).await?;
+                return report_loaded(format, &dump, Report::default());
+            }
             let load = DatabaseLoad {
                 format,
                 args,
@@ -154,6 +138,26 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             report_loaded(format, &dump, report)
         }
         (None, None) => Err(Failure::usage("either --file or --connection is required")),
+    }
+}
+
+async fn find_dump(opened: &OpenedRepository, id: &str) -> Result<Dump, Failure> {
+    let all = dumps(&opened.repository, &opened.incarnation_key)
+        .await
+        .map_err(repository_failure)?;
+    all.into_iter().find(|dump| dump.id == id).ok_or_else(|| {
+        Failure::refused(
+            "no-such-dump",
+            format!("dump \"{id}\" does not exist or is unfinished: see `pgctl dump list`"),
+        )
+    })
+}
+
+/// Warns about the risks of letting `pg_restore --clean` replace existing objects.
+fn warn_about_clean(args: &Args) {
+    eprintln!("warning: if the dump was taken on a standby, any unlogged tables will be empty");
+    if args.jobs > 1 && args.is_partial() {
+        eprintln!("warning: --jobs has no effect, because the schema is replaced in one transaction");
     }
 }
 
@@ -289,6 +293,33 @@ impl WorkDir {
         })?;
         Ok(WorkDir(path))
     }
+
+    /// Writes the dump into this directory, and returns the path to pass to `pg_restore`.
+    async fn fetch(&self, repository: &Repository, dump: &Dump) -> Result<PathBuf, Failure> {
+        if dump.format == DumpFormat::Directory {
+            extract_directory_dump(repository, dump, &self.0)
+                .await
+                .map_err(repository_failure)?;
+            return Ok(self.0.clone());
+        }
+        let path = self.0.join("dump");
+        let mut file = os_account::create(&path)
+            .map_err(|error| Failure::local(format!("could not create the dump's file: {error}")))?;
+        read_dump(repository, dump, |chunk| file.write_all(chunk))
+            .await
+            .map_err(repository_failure)?;
+        Ok(path)
+    }
+
+    /// Reads the table of contents of the dump that was fetched to `source`.
+    fn open_archive(&self, source: &Path, dump: &Dump, pg_restore: PathBuf) -> Result<Archive, Failure> {
+        if dump.format == DumpFormat::Directory {
+            return Archive::in_directory(source, pg_restore);
+        }
+        let file = os_account::open(source)
+            .map_err(|error| Failure::local(format!("could not open the dump: {error}")))?;
+        Archive::in_file(file, pg_restore, &self.0)
+    }
 }
 
 impl Drop for WorkDir {
@@ -312,33 +343,16 @@ async fn load_from_work_dir(
     args: &Args,
 ) -> Result<Report, Failure> {
     let work = WorkDir::create_in(&args.work_dir, &dump.id)?;
-    let mut source = work.0.clone();
-    if dump.format == DumpFormat::Directory {
-        extract_directory_dump(repository, dump, &source)
-            .await
-            .map_err(repository_failure)?;
-    } else {
-        source.push("dump");
-        let file = os_account::create(&source);
-        let mut file =
-            file.map_err(|error| Failure::local(format!("could not create the dump's file: {error}")))?;
-        read_dump(repository, dump, |chunk| file.write_all(chunk))
-            .await
-            .map_err(repository_failure)?;
-    }
-    // For a partial restore, select entries from the archive's table of contents.
+    let source = work.fetch(repository, dump).await?;
     let mut report = Report::default();
     if args.is_partial() {
-        let archive = if dump.format == DumpFormat::Directory {
-            Archive::in_directory(&source, program(args, "pg_restore"))?
-        } else {
-            let file = os_account::open(&source);
-            let file = file.map_err(|error| Failure::local(format!("could not open the dump: {error}")))?;
-            Archive::in_file(file, program(args, "pg_restore"), &work.0)?
-        };
+        let archive = work.open_archive(&source, dump, program(args, "pg_restore"))?;
+        let selection = Selection::of(
+            &archive.toc,
+            partial::requested_entries(&archive.toc, args, target)?,
+        );
         // pgctl restores selected tables itself, with the rows from this archive. For selected schemas, it passes a
         // list of entries to `pg_restore`.
-        let selection = Selection::of(&archive.toc, requested_entries(&archive.toc, args, target)?);
         if !args.table.is_empty() {
             return table_restore::load(&archive, selection, Rows::Archive, target, args.clean);
         }
@@ -394,14 +408,15 @@ fn approved_destination(
     format: Format,
     args: &Args,
     which: &Repositories,
-    (opened, dump): (&OpenedRepository, &Dump),
+    opened: &OpenedRepository,
+    dump: &Dump,
     connection: &str,
 ) -> Result<Psql, Failure> {
     let postgres = which.postgres()?;
     os_account::register(&pg_tools::client_account(postgres.os_user.as_deref())?)
         .map_err(|error| Failure::local(error.to_string()))?;
     let psql = postgres.connect(program(args, "psql"), connection);
-    let patterns = patterns(args);
+    let patterns = partial::patterns(args);
     let objects = match dump.database.as_str() {
         "" => Objects::Globals,
         name if patterns.is_empty() => Objects::Database(name),
@@ -425,34 +440,18 @@ fn approved_destination(
     destination
         .preflight
         .pass(format, consent, &question, Unattended::Proceed)?;
+    Ok(with_monetary_locale_of(dump, psql))
+}
+
+fn with_monetary_locale_of(dump: &Dump, psql: Psql) -> Psql {
     let Some(locale) = &dump.lc_monetary else {
-        return Ok(psql);
+        return psql;
     };
-    Ok(psql.with_monetary_locale(locale).unwrap_or_else(|| {
+    psql.with_monetary_locale(locale).unwrap_or_else(|| {
         let locale = output::escape_control(locale);
         eprintln!("warning: cannot set lc_monetary to \"{locale}\" on the destination; check any money values after the load");
         psql
-    }))
-}
-
-/// Returns patterns for the relations that [`requested_entries`] can select.
-fn patterns(args: &Args) -> Vec<Pattern> {
-    if args.table.is_empty() {
-        return args
-            .schema
-            .iter()
-            .map(|schema| Pattern::of_names(Some(schema), None))
-            .collect();
-    }
-    let only_schema = match args.schema.as_slice() {
-        [only] => Some(only.as_str()),
-        _ => None,
-    };
-    let pattern = |table: &String| match table.split_once('.') {
-        Some((schema, name)) => Pattern::of_names(Some(schema), Some(name)),
-        None => Pattern::of_names(only_schema, Some(table)),
-    };
-    args.table.iter().map(pattern).collect()
+    })
 }
 
 /// Loads the roles and tablespaces that the server lacks, and the settings and memberships of all roles.
@@ -467,53 +466,6 @@ async fn load_globals(repository: &Repository, dump: &Dump, target: &Psql) -> Re
         eprintln!("warning: these objects already exist, and were not redefined: {names}");
     }
     target.run(&script)
-}
-
-/// Returns the table-of-contents entries that `--table` and `--schema` select. Fails if a name matches nothing.
-fn requested_entries<'a>(toc: &'a Toc, args: &Args, target: &Psql) -> Result<Vec<&'a Entry>, Failure> {
-    let not_found = |kind: &str, name: &str| {
-        Failure::refused(
-            &format!("no-such-{kind}"),
-            format!("{kind} \"{name}\" is not in the dump"),
-        )
-    };
-    // Collect the entries of the selected schemas.
-    let mut candidates = Vec::new();
-    for schema in &args.schema {
-        let name = target.encode(schema, &toc.encoding)?;
-        let belongs_to_schema =
-            |entry: &Entry| entry.schema == name || (entry.kind == "SCHEMA" && entry.name == name);
-        if !toc.entries.iter().any(belongs_to_schema) {
-            return Err(not_found("schema", schema));
-        }
-        candidates.extend(toc.entries.iter().filter(|entry| entry.schema == name));
-    }
-    if args.table.is_empty() {
-        return Ok(candidates);
-    }
-    // Look for the tables in those schemas, or in the whole dump if no schema was selected.
-    if args.schema.is_empty() {
-        candidates.extend(&toc.entries);
-    }
-    candidates.retain(|entry| entry.is_relation());
-    let mut tables = Vec::new();
-    for table in &args.table {
-        // Try the argument as a bare table name first, then as `SCHEMA.TABLE`.
-        let name = target.encode(table, &toc.encoding)?;
-        let before = tables.len();
-        tables.extend(candidates.iter().filter(|entry| entry.name == name));
-        if tables.len() == before {
-            tables.extend(
-                candidates
-                    .iter()
-                    .filter(|entry| [entry.schema.as_slice(), entry.name.as_slice()].join(&b'.') == name),
-            );
-        }
-        if tables.len() == before {
-            return Err(not_found("table", table));
-        }
-    }
-    Ok(tables)
 }
 
 /// Returns the path of the PostgreSQL program `name`: in `--bin-dir`, or else to be searched in `PATH`.

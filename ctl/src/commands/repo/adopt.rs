@@ -11,7 +11,9 @@ use crate::member_fields::MemberFields;
 use crate::output::{self, Format, confirm};
 use crate::ownership::LocalCluster;
 use crate::repositories::{Repositories, RepositoryArgs, repository_failure};
+use crate::session::Session;
 use agent_core::cluster::MemberKind;
+use proto::control::Cluster;
 use repository::{RepositoryConfig, adopt, inspect, reinitialize};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -41,24 +43,7 @@ struct Adopted {
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let which = args.which.select(globals).await?;
-    let whole = Inapplicable("with this command, which changes a whole repository of the configuration file");
-    whole.refuse("--cluster", which.selects_other_cluster()?)?;
-    whole.refuse("--incarnation", args.which.incarnation.is_some() && args.lost)?;
-    whole.warn("--incarnation", args.which.incarnation.is_some());
-    let (mut configs, _) = which.read_each()?;
-    if args.lost && configs.len() > 1 {
-        return Err(Failure::usage(
-            "multiple repositories are configured: specify the lost one with --repository NAME",
-        ));
-    }
-    if configs.is_empty() {
-        let message = format!(
-            "file \"{}\" has no [[archive.repositories]]",
-            args.which.config.display()
-        );
-        return Err(Failure::usage(message));
-    }
-    let config = configs.swap_remove(0);
+    let config = select_repository(args, &which)?;
     let adopted = if args.lost {
         let previous_ids = match &args.id {
             Some(id) => vec![id.clone()],
@@ -93,6 +78,28 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         ))?;
     }
     Ok(())
+}
+
+/// Checks the options, and returns the first of the selected repositories.
+fn select_repository(args: &Args, which: &Repositories) -> Result<RepositoryConfig, Failure> {
+    let whole = Inapplicable("with this command, which changes a whole repository of the configuration file");
+    whole.refuse("--cluster", which.selects_other_cluster()?)?;
+    whole.refuse("--incarnation", args.which.incarnation.is_some() && args.lost)?;
+    whole.warn("--incarnation", args.which.incarnation.is_some());
+    let (mut configs, _) = which.read_each()?;
+    if args.lost && configs.len() > 1 {
+        return Err(Failure::usage(
+            "multiple repositories are configured: specify the lost one with --repository NAME",
+        ));
+    }
+    if configs.is_empty() {
+        let message = format!(
+            "file \"{}\" has no [[archive.repositories]]",
+            args.which.config.display()
+        );
+        return Err(Failure::usage(message));
+    }
+    Ok(configs.swap_remove(0))
 }
 
 /// Fails if the repository contains only other clusters' data. Agents that know the previous ID would reject the
@@ -137,19 +144,17 @@ fn confirmation_prompt(config: &RepositoryConfig) -> String {
 
 /// Asks the agents for the IDs that they have recorded for this repository.
 async fn known_ids(globals: &Globals, name: &str) -> Vec<String> {
-    let session = globals.session().ok();
-    let members = match &session {
-        Some(session) => session.cluster().await.ok().map(|cluster| cluster.members),
-        None => None,
+    let Some((session, cluster)) = reach_cluster(globals).await else {
+        warn_id_unknown("any agent");
+        return Vec::new();
     };
     let (mut ids, mut unreachable) = (BTreeSet::new(), Vec::new());
-    for member in members
+    for member in cluster
+        .members
         .iter()
-        .flatten()
         .filter(|member| member.kind() == Some(MemberKind::Data))
     {
-        let Some(session) = &session else { break };
-        match fetch_archive_status(session, &member.peer).await {
+        match fetch_archive_status(&session, &member.peer).await {
             Ok(status) => {
                 let matching = status
                     .repositories
@@ -160,15 +165,21 @@ async fn known_ids(globals: &Globals, name: &str) -> Vec<String> {
             Err(_) => unreachable.push(member.name.clone()),
         }
     }
-    if members.is_none() || !unreachable.is_empty() {
-        let agents = match unreachable.as_slice() {
-            [] => "any agent".to_owned(),
-            unreachable => format!("some agents ({})", unreachable.join(", ")),
-        };
-        eprintln!(
-            "could not get the previous repository ID from {agents}: if an agent rejects the repository \
-             later, repeat this command with --id ID, using the ID in its error message"
-        );
+    if !unreachable.is_empty() {
+        warn_id_unknown(&format!("some agents ({})", unreachable.join(", ")));
     }
     ids.into_iter().collect()
+}
+
+async fn reach_cluster(globals: &Globals) -> Option<(Session, Cluster)> {
+    let session = globals.session().ok()?;
+    let cluster = session.cluster().await.ok()?;
+    Some((session, cluster))
+}
+
+fn warn_id_unknown(agents: &str) {
+    eprintln!(
+        "could not get the previous repository ID from {agents}: if an agent rejects the repository \
+         later, repeat this command with --id ID, using the ID in its error message"
+    );
 }

@@ -14,7 +14,7 @@ use crate::output::{self, Format, bytes};
 use crate::pg_tools::PostgresSection;
 use crate::preflight::{Consent, Preflight, Unattended};
 use crate::repositories::OpenedRepository;
-use repository::{RestorePlan, TablespaceMapping};
+use repository::{ReplayNeeds, RestorePlan, TablespaceMapping};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
@@ -61,25 +61,11 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
     }
     tablespaces::check(into, request.delta, &request.tablespace_map, &planned, &mappings)?;
     if !request.consent.dry_run {
-        let lines = planned
-            .describe()
-            .into_iter()
-            .chain(tablespaces::describe(&mappings));
-        lines.for_each(|line| eprintln!("{line}"));
+        print_plan(&planned, &mappings);
     }
-    if request.server.action == Action::Pause {
-        planned.check_pause().await?;
-    }
-    let needs = planned.replay_needs().await?;
-    needs
-        .check_tablespaces(&mappings)
-        .map_err(|error| Failure::Refused {
-            id: "no-place".to_owned(),
-            message: error.to_string(),
-            hint: "Nothing was changed.".to_owned(),
-        })?;
+    let needs = check_replay(request, &planned, &mappings).await?;
     let replaces_data = request.delta && into.join("global/pg_control").exists();
-    let preflight = describe(opened, into, &mappings, replaces_data);
+    let preflight = describe_changes(opened, into, &mappings, replaces_data);
     if request.consent.dry_run {
         preflight.print();
         return Ok(());
@@ -107,7 +93,7 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
     };
     let (into, stats) = restore.run(into).await?;
     let major = planned.entry.server_version / 10_000;
-    let (start, connect) = commands(&into, &server, &postgres, account.as_ref(), major);
+    let (start, connect) = start_and_connect_commands(&into, &server, &postgres, account.as_ref(), major);
     let isolation = isolation::Report::of(&into, account.as_ref());
     if format == Format::Json {
         return output::json(&RestoreOutput {
@@ -134,7 +120,37 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
     ))
 }
 
-fn describe(
+fn print_plan(planned: &PreparedPlan, mappings: &[TablespaceMapping]) {
+    for line in planned
+        .describe()
+        .into_iter()
+        .chain(tablespaces::describe(mappings))
+    {
+        eprintln!("{line}");
+    }
+}
+
+/// Reads the WAL to replay, and fails if the recovery could not run as requested.
+async fn check_replay(
+    request: &DirectoryRequest,
+    planned: &PreparedPlan,
+    mappings: &[TablespaceMapping],
+) -> Result<ReplayNeeds, Failure> {
+    if request.server.action == Action::Pause {
+        planned.check_pause().await?;
+    }
+    let needs = planned.replay_needs().await?;
+    needs
+        .check_tablespaces(mappings)
+        .map_err(|error| Failure::Refused {
+            id: "no-place".to_owned(),
+            message: error.to_string(),
+            hint: "Nothing was changed.".to_owned(),
+        })?;
+    Ok(needs)
+}
+
+fn describe_changes(
     opened: &OpenedRepository,
     into: &Path,
     mappings: &[TablespaceMapping],
@@ -154,8 +170,7 @@ fn is_node_directory(postgres: &PostgresSection, into: &Path) -> bool {
     own.is_some() && own == into.canonicalize().ok()
 }
 
-/// Returns the commands that start the restored server, and that connect to it.
-fn commands(
+fn start_and_connect_commands(
     data_dir: &Path,
     server: &ServerOptions,
     postgres: &PostgresSection,

@@ -6,6 +6,8 @@
 //! (`--commit`, phase `committing`) or returns to the original data (`--abort`). The phase is empty if no restore is in
 //! progress.
 
+mod agents;
+
 use super::request::{InPlaceAction, InPlaceRequest, Target};
 use crate::commands::backup::schedule;
 use crate::commands::procedure;
@@ -20,20 +22,17 @@ use crate::preflight::{Preflight, Unattended};
 use crate::progress::Progress;
 use crate::recovery_wait::RecoveryWait;
 use crate::repositories::{Repositories, RepositoryArgs};
-use crate::request_error::RequestError;
 use crate::selected_cluster::SelectedCluster;
-use crate::session::{NO_TIMEOUT, Session};
+use crate::session::Session;
 use crate::wall_time::utc;
 use agent_core::cluster::RestorePhase;
-use proto::archive::archive_client::ArchiveClient;
-use proto::archive::{RestoreClusterReply, RestoreClusterRequest, RestoreClusterTarget};
+use agents::{latest_status, new_request, send_to_any, send_to_member, target_to_proto};
+use proto::archive::{RestoreClusterReply, RestoreClusterRequest};
 use proto::control::{Cluster, Member};
 use proto::procedure::Kind;
 use repository::RecoveryTarget;
 use std::time::{Duration, Instant};
 
-/// The time within which an agent accepts or rejects a request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(500);
 /// How long the agents may be unreachable while the restore is followed.
 const NO_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,9 +48,10 @@ pub async fn run(globals: &Globals, request: &InPlaceRequest) -> Result<(), Fail
     }
     let status = latest_status(&session, &cluster).await?;
     let restoring = cluster.members.iter().find(|member| member.name == status.node);
-    let preflight = restoring
-        .into_iter()
-        .fold(Preflight::of_cluster(&cluster), Preflight::node);
+    let mut preflight = Preflight::of_cluster(&cluster);
+    if let Some(member) = restoring {
+        preflight = preflight.node(member);
+    }
     match (&request.action, restoring) {
         (InPlaceAction::Step, Some(member)) => check_repository(&request.which, &session, member).await?,
         _ => {
@@ -62,30 +62,9 @@ pub async fn run(globals: &Globals, request: &InPlaceRequest) -> Result<(), Fail
         InPlaceAction::Begin { .. } | InPlaceAction::Status => show(globals.output, &status),
         InPlaceAction::Step => {
             preflight.print();
-            let step_request = RestoreClusterRequest {
-                target: Some(target_to_proto(&request.target)?),
-                ..new_request("step")
-            };
-            let planned = send_to_any(&session, &cluster, step_request).await?;
-            planned.lines.iter().for_each(|line| eprintln!("{line}"));
-            follow(globals, &session, &cluster).await
+            step(globals, &request.target, &session, &cluster).await
         }
-        InPlaceAction::Abort => {
-            if request.consent.dry_run && status.phase.is_empty() {
-                return Err(Failure::refused(
-                    "no-restore",
-                    "no restore that can be aborted is in progress",
-                ));
-            }
-            let question = "Abort the restore and return to the original data?";
-            preflight
-                .change("delete", "the restored copy; the original data returns")
-                .pass(globals.output, request.consent, question, Unattended::Refuse)?;
-            let reply = send_to_any(&session, &cluster, new_request("abort")).await?;
-            // `last` is the outcome of the restore that has just been aborted.
-            eprintln!("{}", reply.last);
-            wait_until_writable(globals, &session).await
-        }
+        InPlaceAction::Abort => abort(globals, request, &session, &cluster, &status, preflight).await,
         InPlaceAction::Commit => commit(globals, request, &session, &cluster, &status, preflight).await,
     }
 }
@@ -133,6 +112,70 @@ async fn check_repository(which: &RepositoryArgs, session: &Session, member: &Me
         .refuse("--repository", !is_only)
 }
 
+async fn step(
+    globals: &Globals,
+    target: &Target,
+    session: &Session,
+    cluster: &Cluster,
+) -> Result<(), Failure> {
+    let request = RestoreClusterRequest {
+        target: Some(target_to_proto(target)?),
+        ..new_request("step")
+    };
+    let planned = send_to_any(session, cluster, request).await?;
+    planned.lines.iter().for_each(|line| eprintln!("{line}"));
+    follow(globals, session, cluster).await
+}
+
+async fn abort(
+    globals: &Globals,
+    request: &InPlaceRequest,
+    session: &Session,
+    cluster: &Cluster,
+    status: &RestoreClusterReply,
+    preflight: Preflight,
+) -> Result<(), Failure> {
+    if request.consent.dry_run && status.phase.is_empty() {
+        return Err(Failure::refused(
+            "no-restore",
+            "no restore that can be aborted is in progress",
+        ));
+    }
+    let question = "Abort the restore and return to the original data?";
+    preflight
+        .change("delete", "the restored copy; the original data returns")
+        .pass(globals.output, request.consent, question, Unattended::Refuse)?;
+    let outcome = send_to_any(session, cluster, new_request("abort")).await?.last;
+    eprintln!("{outcome}");
+    wait_until_writable(globals, session).await
+}
+
+/// Fails unless the restore has reached its target, with the backup and timeline that the options name.
+fn check_committable(status: &RestoreClusterReply, target: &Target) -> Result<(), Failure> {
+    if !matches!(
+        RestorePhase::from_name(&status.phase),
+        Some(RestorePhase::Inspecting | RestorePhase::Committing)
+    ) {
+        let reason = match status.phase.as_str() {
+            "" => "no restore is in progress",
+            phase => phase,
+        };
+        return Err(Failure::refused(
+            "not-inspecting",
+            format!("cannot commit the restore: {reason}"),
+        ));
+    }
+    let other = Inapplicable("with --commit unless the restore has used it; choose another with --step");
+    other.refuse(
+        "--backup",
+        target.backup.as_ref().is_some_and(|id| *id != status.backup),
+    )?;
+    other.refuse(
+        "--timeline",
+        target.timeline.is_some_and(|number| number != status.timeline),
+    )
+}
+
 async fn commit(
     globals: &Globals,
     request: &InPlaceRequest,
@@ -141,39 +184,13 @@ async fn commit(
     status: &RestoreClusterReply,
     preflight: Preflight,
 ) -> Result<(), Failure> {
-    if RestorePhase::from_name(&status.phase) != Some(RestorePhase::Inspecting)
-        && RestorePhase::from_name(&status.phase) != Some(RestorePhase::Committing)
-    {
-        return Err(Failure::refused(
-            "not-inspecting",
-            format!(
-                "cannot commit the restore: {}",
-                if status.phase.is_empty() {
-                    "no restore is in progress"
-                } else {
-                    &status.phase
-                }
-            ),
-        ));
-    }
-    let other = Inapplicable("with --commit unless the restore has used it; choose another with --step");
-    let Target { backup, timeline, .. } = &request.target;
-    other.refuse("--backup", backup.as_ref().is_some_and(|id| *id != status.backup))?;
-    other.refuse(
-        "--timeline",
-        timeline.is_some_and(|number| number != status.timeline),
-    )?;
+    check_committable(status, &request.target)?;
+    let reached = format!("{} ({})", status.reached_lsn, last_commit(status));
     let question = format!(
-        "Make {} the primary at {} ({})? All later changes will be discarded.",
-        status.node,
-        status.reached_lsn,
-        last_commit(status)
+        "Make {} the primary at {reached}? All later changes will be discarded.",
+        status.node
     );
-    let discarded = format!(
-        "all changes after {} ({}), in every database",
-        status.reached_lsn,
-        last_commit(status)
-    );
+    let discarded = format!("all changes after {reached}, in every database");
     preflight.change("discard", discarded).pass(
         globals.output,
         request.consent,
@@ -207,7 +224,7 @@ async fn begin(
     session: &Session,
     cluster: &Cluster,
 ) -> Result<(), Failure> {
-    let (target, is_dry_run) = (&request.target, request.consent.dry_run);
+    let target = &request.target;
     let member = match node {
         Some(name) => select_agent::member_by_name(cluster, name)?,
         None => primary(cluster)?,
@@ -226,25 +243,13 @@ async fn begin(
         .node(member)
         .change("stop", "all servers of the cluster")
         .change("replace", "every database, when you run --commit");
-    if is_dry_run {
+    if request.consent.dry_run {
         preflight.print();
+        return show_dry_run(globals.output, &planned, member, cluster);
     }
-    if is_dry_run && globals.output == Format::Json {
-        return output::json(&planned);
+    for line in describe_plan(&planned, member, cluster) {
+        eprintln!("{line}");
     }
-    let mut lines = planned.lines.clone();
-    lines.push(format!("target    {}", planned.target));
-    lines.push(format!(
-        "node      {}: its data directory is set aside; the other nodes are later rewound or reinitialized",
-        member.name
-    ));
-    lines.extend(crate::commands::slot_warnings::restore_line(cluster));
-    if is_dry_run {
-        lines
-            .push("lost      everything written after the target, but only when you run --commit".to_owned());
-        return lines.iter().try_for_each(output::line);
-    }
-    lines.iter().for_each(|line| eprintln!("{line}"));
     output::warn_unlogged("the restore, even if you abort it");
     let question = format!(
         "Stop cluster \"{}\" and restore it on node \"{}\"?",
@@ -260,6 +265,32 @@ async fn begin(
     follow(globals, session, cluster).await
 }
 
+fn describe_plan(planned: &RestoreClusterReply, member: &Member, cluster: &Cluster) -> Vec<String> {
+    let mut lines = planned.lines.clone();
+    lines.push(format!("target    {}", planned.target));
+    lines.push(format!(
+        "node      {}: its data directory is set aside; the other nodes are later rewound or reinitialized",
+        member.name
+    ));
+    lines.extend(crate::commands::slot_warnings::restore_line(cluster));
+    lines
+}
+
+fn show_dry_run(
+    format: Format,
+    planned: &RestoreClusterReply,
+    member: &Member,
+    cluster: &Cluster,
+) -> Result<(), Failure> {
+    if format == Format::Json {
+        return output::json(planned);
+    }
+    describe_plan(planned, member, cluster)
+        .iter()
+        .try_for_each(output::line)?;
+    output::line("lost      everything written after the target, but only when you run --commit")
+}
+
 /// Returns the primary, whose name is in `cluster.holder`.
 fn primary(cluster: &Cluster) -> Result<&Member, Failure> {
     let found = cluster
@@ -267,112 +298,6 @@ fn primary(cluster: &Cluster) -> Result<&Member, Failure> {
         .iter()
         .find(|member| member.name == cluster.holder);
     found.ok_or_else(|| Failure::usage("cluster has no primary: specify the node to restore with --node"))
-}
-
-/// Returns a request for `action`: `preview`, `begin`, `step`, `commit`, `abort` or `status`.
-fn new_request(action: &str) -> RestoreClusterRequest {
-    RestoreClusterRequest {
-        request: Session::request_id(),
-        act: action.to_owned(),
-        ..RestoreClusterRequest::default()
-    }
-}
-
-fn target_to_proto(target: &Target) -> Result<RestoreClusterTarget, Failure> {
-    let (kind, value) = match target.point.clone() {
-        RecoveryTarget::Immediate => ("immediate", String::new()),
-        // The time is in microseconds, but is sent in milliseconds. It gets a fraction only if necessary, because
-        // agents of release 0.3.0 and earlier accept only whole milliseconds.
-        RecoveryTarget::Time(micros) if micros % 1_000 == 0 => ("time", (micros / 1_000).to_string()),
-        RecoveryTarget::Time(micros) => (
-            "time",
-            format!("{}.{:03}", micros.div_euclid(1_000), micros.rem_euclid(1_000)),
-        ),
-        RecoveryTarget::Lsn(lsn) => ("lsn", lsn.to_string()),
-        RecoveryTarget::Xid(xid) => ("xid", xid.to_string()),
-        RecoveryTarget::Name(name) => ("name", name),
-        RecoveryTarget::Latest => {
-            return Err(Failure::usage(
-                "in-place restore requires a target: --to-time, --to-lsn, --to-xid, --to-name or \
-                 --to-immediate",
-            ));
-        }
-    };
-    Ok(RestoreClusterTarget {
-        kind: kind.to_owned(),
-        value,
-        exclusive: target.exclusive,
-        // An empty backup and timeline 0 leave the choice to the agent.
-        backup: target.backup.clone().unwrap_or_default(),
-        timeline: target.timeline.unwrap_or(0),
-        ..Default::default()
-    })
-}
-
-/// Returns the restore status from the agent with the highest applied log index. An agent that has just started may be
-/// behind.
-async fn latest_status(session: &Session, cluster: &Cluster) -> Result<RestoreClusterReply, Failure> {
-    let mut tasks = tokio::task::JoinSet::new();
-    for member in cluster.members.clone() {
-        let session = session.clone();
-        tasks.spawn(async move { send_to_member(&session, &member, new_request("status")).await });
-    }
-    let mut newest: Option<RestoreClusterReply> = None;
-    let mut tried = Vec::new();
-    for answer in tasks.join_all().await {
-        match answer {
-            Ok(reply)
-                if newest
-                    .as_ref()
-                    .is_none_or(|newest_reply| newest_reply.applied_index < reply.applied_index) =>
-            {
-                newest = Some(reply);
-            }
-            Ok(_) => {}
-            Err(Failure::Unreachable { tried: more }) => tried.extend(more),
-            Err(failure) => return Err(failure),
-        }
-    }
-    newest.ok_or(Failure::Unreachable { tried })
-}
-
-/// Sends the request to the first agent that responds.
-async fn send_to_any(
-    session: &Session,
-    cluster: &Cluster,
-    request: RestoreClusterRequest,
-) -> Result<RestoreClusterReply, Failure> {
-    let mut tried = Vec::new();
-    for member in &cluster.members {
-        match send_to_member(session, member, request.clone()).await {
-            Err(Failure::Unreachable { tried: more }) => tried.extend(more),
-            answer => return answer,
-        }
-    }
-    Err(Failure::Unreachable { tried })
-}
-
-async fn send_to_member(
-    session: &Session,
-    member: &Member,
-    request: RestoreClusterRequest,
-) -> Result<RestoreClusterReply, Failure> {
-    let unreachable = |error: RequestError| Failure::Unreachable {
-        tried: vec![error.at_member(member)],
-    };
-    let mut client = ArchiveClient::new(session.connect(&member.peer).await.map_err(unreachable)?);
-    // Finding a target may read all archived WAL. Each read has its own timeout in the agent.
-    let timeout = if request.target.is_some() {
-        NO_TIMEOUT
-    } else {
-        REQUEST_TIMEOUT
-    };
-    let answered = tokio::time::timeout(timeout, client.restore_cluster(request))
-        .await
-        .map_err(|_| unreachable(RequestError::TimedOutAfter(timeout)))?;
-    answered
-        .map(tonic::Response::into_inner)
-        .map_err(|status| Failure::from_agent_status(&status).unwrap_or_else(|| unreachable(status.into())))
 }
 
 /// Prints progress until the restored server is ready for inspection or the restore has ended.

@@ -156,28 +156,43 @@ pub(super) async fn plan_restore(
         RecoveryTarget::Immediate | RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_) => None,
     };
     let mut planned = plan_from_best(target, sources).await;
-    if current.is_none()
-        && planned.as_ref().is_err_and(|it| it.may_be_recent)
-        && !matches!(archive_current_wal().await, CurrentWal::Unknown)
-    {
-        planned = plan_from_best(target, sources).await;
+    if current.is_none() && planned.as_ref().is_err_and(|it| it.may_be_recent) {
+        let has_responded = !matches!(archive_current_wal().await, CurrentWal::Unknown);
+        if has_responded {
+            planned = plan_from_best(target, sources).await;
+        }
     }
-    let mut planned = planned.map_err(|no_plan| no_plan.failure);
-    if let (Ok(planned), Some(current)) = (&mut planned, current) {
-        let lacks = current.lacking_from(&planned.plan, planned.wal_inventory.segment_bytes);
-        planned.lacks = match target.point {
-            RecoveryTarget::Latest => lacks,
-            RecoveryTarget::Name(_) if target.backup.is_none() && !current.is_archived() => lacks
-                .map(|lacks| format!("a later restore point of this name, if there is one among {lacks}")),
-            _ => None,
-        };
+    match planned {
+        Ok(mut planned) => {
+            if let Some(current) = &current {
+                planned.lacks = describe_lacking(target, &planned, current);
+            }
+            Ok(planned)
+        }
+        Err(no_plan) => Err(with_alternatives(no_plan.failure, opened).await),
     }
-    if let Err(Failure::Refused { hint, .. }) = &mut planned
+}
+
+/// Describes what the restore may lack, if WAL that is not archived could change its result.
+fn describe_lacking(target: &Target, planned: &PreparedPlan, current: &CurrentWal) -> Option<String> {
+    let commits = current.lacking_from(&planned.plan, planned.wal_inventory.segment_bytes)?;
+    match target.point {
+        RecoveryTarget::Latest => Some(commits),
+        RecoveryTarget::Name(_) if target.backup.is_none() && !current.is_archived() => Some(format!(
+            "a later restore point of this name, if there is one among {commits}"
+        )),
+        _ => None,
+    }
+}
+
+/// Adds the cluster's other incarnations to the hint of a refusal.
+async fn with_alternatives(mut failure: Failure, opened: &OpenedRepository) -> Failure {
+    if let Failure::Refused { hint, .. } = &mut failure
         && let Some(alternatives) = incarnation::alternatives(opened).await
     {
         *hint = format!("{hint} {alternatives}");
     }
-    planned
+    failure
 }
 
 /// Plans in every repository, and chooses the one with the latest history.
@@ -212,24 +227,7 @@ async fn plan_from_best(target: &Target, sources: &Sources) -> Result<PreparedPl
 async fn plan_from_archive(target: &Target, opened: &OpenedRepository) -> Result<PreparedPlan, NoPlan> {
     let backups = opened.backups().await?;
     // Try with only the WAL since the most likely backup, which is usually enough. List all WAL only if that fails.
-    let likely_backup = backups
-        .iter()
-        .rfind(|entry| match (&target.backup, &target.point) {
-            // The search for these may need the WAL before a named backup.
-            (_, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) => false,
-            (Some(id), _) => entry.id == *id,
-            (None, RecoveryTarget::Latest | RecoveryTarget::Immediate) => true,
-            (None, RecoveryTarget::Time(micros)) => entry.ended_ms <= micros / 1_000,
-            (None, RecoveryTarget::Lsn(lsn)) => entry.stop <= *lsn,
-        });
-    // The commits of a new primary whose clock is behind overlap with those of its predecessor.
-    let is_first_of_timeline = |backup: &BackupMetadata| {
-        let earlier = backups.iter().rfind(|it| it.stop <= backup.start);
-        earlier.is_some_and(|it| it.timeline != backup.timeline)
-    };
-    let is_time = matches!(target.point, RecoveryTarget::Time(_));
-    let likely_backup = likely_backup.filter(|it| !(is_time && is_first_of_timeline(it)));
-    if let Some(likely_backup) = likely_backup.filter(|it| repository::unreliable(&backups, &it.id).is_none())
+    if let Some(likely_backup) = likely_backup(target, &backups)
         && let Ok(wal_inventory) =
             inventory_from(&opened.repository, &opened.incarnation_key, likely_backup).await
         && let Ok(planned) = plan_from_inventory(target, opened, &backups, wal_inventory).await
@@ -241,6 +239,32 @@ async fn plan_from_archive(target: &Target, opened: &OpenedRepository) -> Result
         .await
         .map_err(repository_failure)?;
     plan_from_inventory(target, opened, &backups, wal_inventory).await
+}
+
+/// Returns the backup that the plan probably uses, unless planning needs the WAL before that backup too.
+fn likely_backup<'a>(target: &Target, backups: &'a [BackupMetadata]) -> Option<&'a BackupMetadata> {
+    let backup = backups
+        .iter()
+        .rfind(|entry| match (&target.backup, &target.point) {
+            // The search for these may need the WAL before a named backup.
+            (_, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) => false,
+            (Some(id), _) => entry.id == *id,
+            (None, RecoveryTarget::Latest | RecoveryTarget::Immediate) => true,
+            (None, RecoveryTarget::Time(micros)) => entry.ended_ms <= micros / 1_000,
+            (None, RecoveryTarget::Lsn(lsn)) => entry.stop <= *lsn,
+        })?;
+    // The commits of a new primary whose clock is behind overlap with those of its predecessor.
+    if matches!(target.point, RecoveryTarget::Time(_)) && is_first_of_timeline(backup, backups) {
+        return None;
+    }
+    repository::unreliable(backups, &backup.id)
+        .is_none()
+        .then_some(backup)
+}
+
+fn is_first_of_timeline(backup: &BackupMetadata, backups: &[BackupMetadata]) -> bool {
+    let earlier = backups.iter().rfind(|it| it.stop <= backup.start);
+    earlier.is_some_and(|it| it.timeline != backup.timeline)
 }
 
 /// Names the latest target before a gap. An operator cannot derive it, because a target must be followed by a record.
@@ -262,13 +286,13 @@ async fn gap_hint(opened: &OpenedRepository, wal_inventory: &Inventory, error: &
     ))
 }
 
-/// Plans the restore from `backups` and the WAL in `wal_inventory`, and estimates its size and duration.
-async fn plan_from_inventory(
+/// Searches the WAL in `wal_inventory` for the target, and chooses the backup and timeline that reach it.
+async fn search_for_target(
     target: &Target,
     opened: &OpenedRepository,
     backups: &[BackupMetadata],
-    wal_inventory: Inventory,
-) -> Result<PreparedPlan, NoPlan> {
+    wal_inventory: &Inventory,
+) -> Result<RestorePlan, NoPlan> {
     let request = RestoreRequest {
         target: &target.point,
         exclusive: target.exclusive,
@@ -282,27 +306,36 @@ async fn plan_from_inventory(
         repository,
         incarnation,
         backups,
-        &wal_inventory,
+        wal_inventory,
         &request,
         progress,
     )
     .await;
     show_status_line("");
-    let plan = match plan {
-        Ok(plan) => plan,
-        Err(why) => {
-            let hint = gap_hint(opened, &wal_inventory, &why).await;
-            return Err(NoPlan {
-                failure: Failure::Refused {
-                    id: "no-plan".to_owned(),
-                    message: why.to_string(),
-                    hint: hint.unwrap_or_else(|| why.hint().to_owned()),
-                },
-                may_be_recent: why.may_be_recent(),
-                is_ambiguous: why.is_ambiguous(),
-            });
-        }
+    let why = match plan {
+        Ok(plan) => return Ok(plan),
+        Err(why) => why,
     };
+    let hint = gap_hint(opened, wal_inventory, &why).await;
+    Err(NoPlan {
+        failure: Failure::Refused {
+            id: "no-plan".to_owned(),
+            message: why.to_string(),
+            hint: hint.unwrap_or_else(|| why.hint().to_owned()),
+        },
+        may_be_recent: why.may_be_recent(),
+        is_ambiguous: why.is_ambiguous(),
+    })
+}
+
+/// Plans the restore from `backups` and the WAL in `wal_inventory`, and estimates its size and duration.
+async fn plan_from_inventory(
+    target: &Target,
+    opened: &OpenedRepository,
+    backups: &[BackupMetadata],
+    wal_inventory: Inventory,
+) -> Result<PreparedPlan, NoPlan> {
+    let plan = search_for_target(target, opened, backups, &wal_inventory).await?;
     // The chain is the chosen backup, preceded by the backups that it is based on.
     let chains = Chains::new(backups);
     let chain = chains.of(&plan.backup);
@@ -310,6 +343,37 @@ async fn plan_from_inventory(
     let sizes = restored_sizes(&chain);
     let backup = chain.last().map(|backup| (*backup).clone());
     let backup = backup.ok_or_else(|| Failure::local("restore plan contains no backup"))?;
+    let warnings = backup_warnings(target, &plan, &backup, backups, &chains);
+    // The time estimate uses the speed of the last restore drill (a test restore). An unreadable report must not
+    // prevent the restore.
+    let drill_speed = latest_drill_speed(&opened.repository, &opened.incarnation_key)
+        .await
+        .ok()
+        .flatten();
+    let (data_dir_bytes, tablespaces) = &sizes;
+    let total_bytes = data_dir_bytes + tablespaces.iter().map(|it| it.bytes).sum::<u64>();
+    let forecast = RestoreEstimate::new(&plan, &backup, total_bytes, &wal_inventory, drill_speed.as_ref());
+    Ok(PreparedPlan {
+        plan,
+        opened: opened.clone(),
+        names_repository: false,
+        warnings,
+        lacks: None,
+        entry: backup,
+        wal_inventory,
+        sizes,
+        forecast,
+    })
+}
+
+/// Returns the warnings about the `backup` that `plan` has chosen from `backups`.
+fn backup_warnings(
+    target: &Target,
+    plan: &RestorePlan,
+    backup: &BackupMetadata,
+    backups: &[BackupMetadata],
+    chains: &Chains<'_>,
+) -> Vec<String> {
     let mut warnings = Vec::from_iter(chains.unreliable(&backup.id).map(|it| it.to_string()));
     let newer = backups
         .iter()
@@ -327,28 +391,7 @@ async fn plan_from_inventory(
             backup.id
         ));
     }
-    // The time estimate uses the speed of the last restore drill (a test restore). An unreadable report must not
-    // prevent the restore.
-    let drill_speed = latest_drill_speed(&opened.repository, &opened.incarnation_key)
-        .await
-        .ok()
-        .flatten();
-    let total_bytes = sizes
-        .1
-        .iter()
-        .fold(sizes.0, |sum, tablespace| sum + tablespace.bytes);
-    let forecast = RestoreEstimate::new(&plan, &backup, total_bytes, &wal_inventory, drill_speed.as_ref());
-    Ok(PreparedPlan {
-        plan,
-        opened: opened.clone(),
-        names_repository: false,
-        warnings,
-        lacks: None,
-        entry: backup,
-        wal_inventory,
-        sizes,
-        forecast,
-    })
+    warnings
 }
 
 /// Replaces the status line on a terminal, to show progress during slow phases. An empty `text` clears the line.
