@@ -10,7 +10,7 @@ use crate::output::{self, Format, text_or_dash};
 use crate::screen::Screen;
 use crate::session::Intent;
 use crate::wall_time::format_duration;
-use proto::control::{ExplainRequest, Gate};
+use proto::control::{ExplainRequest, Explanation, Gate, NodeExplanation};
 
 /// The report age after which a node counts as not reporting. Nodes normally report several times per second.
 const STALE_REPORT_MS: u64 = 5_000;
@@ -36,55 +36,69 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let rpc = async |mut client: crate::session::Client| client.explain(ExplainRequest {}).await;
     let mut explanation = ctx.session.call(Intent::Read, rpc).await?;
     if args.blocked {
-        explanation.cluster.retain(|gate| !gate.open);
-        explanation
-            .nodes
-            .iter_mut()
-            .for_each(|node| node.gates.retain(|gate| !gate.open));
+        keep_blocked_checks(&mut explanation);
     }
     if let Some(name) = &args.node {
-        explanation.cluster.clear();
-        explanation.nodes.retain(|node| node.node == *name);
-        if explanation.nodes.is_empty() {
-            return Err(Failure::Refused {
-                id: "not-a-member".to_owned(),
-                message: format!("node {name:?} is not a member of the cluster"),
-                hint: "Choose a node from \"pgctl list\".".to_owned(),
-            });
-        }
+        keep_node(&mut explanation, name)?;
     }
     if ctx.format == Format::Json {
         return output::json(&explanation);
     }
-    if args.node.is_some() {
-        // `--node` omits the coordinator's checks.
-    } else if explanation.cluster_unreachable.is_empty() {
-        output::line("The coordinator, on the Raft leader:")?;
-        print_checks(&explanation.cluster)?;
-    } else {
-        let reason = &explanation.cluster_unreachable;
-        output::lines(&Screen::current().paragraph(&format!("Could not reach the coordinator: {reason}")))?;
+    if args.node.is_none() {
+        print_coordinator(&explanation)?;
     }
-    for node in &explanation.nodes {
-        let age = node.report_age_ms.map_or_else(
-            || "no report received".to_owned(),
-            |age| format!("{} ago", format_duration(age)),
-        );
-        output::line(format!("\n{} ({age}):", node.node))?;
-        let silent = node.report_age_ms.is_none_or(|age| age > STALE_REPORT_MS);
-        if silent {
-            let hint = "This node is not reporting. Check its machine, the network and its agent (systemctl status \
-                        pgctl-agent).";
-            output::lines(&Screen::current().labeled("  ", hint))?;
-        }
-        if !silent || !node.gates.is_empty() {
-            if silent {
-                output::line("  Its last report, which is outdated:")?;
-            }
-            print_checks(&node.gates)?;
-        }
+    explanation.nodes.iter().try_for_each(print_node)
+}
+
+fn keep_blocked_checks(explanation: &mut Explanation) {
+    explanation.cluster.retain(|gate| !gate.open);
+    for node in &mut explanation.nodes {
+        node.gates.retain(|gate| !gate.open);
+    }
+}
+
+fn keep_node(explanation: &mut Explanation, name: &str) -> Result<(), Failure> {
+    explanation.cluster.clear();
+    explanation.nodes.retain(|node| node.node == name);
+    if explanation.nodes.is_empty() {
+        return Err(Failure::Refused {
+            id: "not-a-member".to_owned(),
+            message: format!("node {name:?} is not a member of the cluster"),
+            hint: "Choose a node from \"pgctl list\".".to_owned(),
+        });
     }
     Ok(())
+}
+
+fn print_coordinator(explanation: &Explanation) -> Result<(), Failure> {
+    let reason = &explanation.cluster_unreachable;
+    if !reason.is_empty() {
+        return output::lines(
+            &Screen::current().paragraph(&format!("Could not reach the coordinator: {reason}")),
+        );
+    }
+    output::line("The coordinator, on the Raft leader:")?;
+    print_checks(&explanation.cluster)
+}
+
+fn print_node(node: &NodeExplanation) -> Result<(), Failure> {
+    let age = node.report_age_ms.map_or_else(
+        || "no report received".to_owned(),
+        |age| format!("{} ago", format_duration(age)),
+    );
+    output::line(format!("\n{} ({age}):", node.node))?;
+    let is_reporting = node.report_age_ms.is_some_and(|age| age <= STALE_REPORT_MS);
+    if is_reporting {
+        return print_checks(&node.gates);
+    }
+    let hint = "This node is not reporting. Check its machine, the network and its agent (systemctl status \
+                pgctl-agent).";
+    output::lines(&Screen::current().labeled("  ", hint))?;
+    if node.gates.is_empty() {
+        return Ok(());
+    }
+    output::line("  Its last report, which is outdated:")?;
+    print_checks(&node.gates)
 }
 
 fn print_checks(checks: &[Gate]) -> Result<(), Failure> {

@@ -117,30 +117,28 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
             };
             test(ctx, request).await
         }
-        Some(Verb::Confirm { node, yes }) => {
-            confirm(
-                &format!(
-                    "Have you verified that the machine of {node} is off? If it is not, commits may be lost."
-                ),
-                *yes,
-            )?;
-            let request = ConfirmOffRequest {
-                request: Session::request_id(),
-                name: node.clone(),
-            };
-            let rpc = async |mut client: Client| client.confirm_off(request.clone()).await;
-            let change = ctx.session.call(Intent::Write, rpc).await?;
-            let message = format!(
-                "recorded that {node} is off; \"pgctl explain\" shows whether failover is still blocked"
-            );
-            report(
-                ctx,
-                &change,
-                &message,
-                "the node is already recorded as powered off",
-            )
-        }
+        Some(Verb::Confirm { node, yes }) => confirm_off(ctx, node, *yes).await,
     }
+}
+
+async fn confirm_off(ctx: &CommandContext, node: &str, yes: bool) -> Result<(), Failure> {
+    let question =
+        format!("Have you verified that the machine of {node} is off? If it is not, commits may be lost.");
+    confirm(&question, yes)?;
+    let request = ConfirmOffRequest {
+        request: Session::request_id(),
+        name: node.to_owned(),
+    };
+    let rpc = async |mut client: Client| client.confirm_off(request.clone()).await;
+    let change = ctx.session.call(Intent::Write, rpc).await?;
+    let message =
+        format!("recorded that {node} is off; \"pgctl explain\" shows whether failover is still blocked");
+    report(
+        ctx,
+        &change,
+        &message,
+        "the node is already recorded as powered off",
+    )
 }
 
 async fn fence(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
@@ -173,16 +171,7 @@ async fn fence(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
 async fn test(ctx: &CommandContext, request: TestFenceRequest) -> Result<(), Failure> {
     let mut session = ctx.session.clone();
     if request.off {
-        // Wait for as long as the agents may take to power off the machine, plus time for the status queries that
-        // precede it.
-        let rpc = async |mut client: Client| client.get_settings(GetSettingsRequest {}).await;
-        let settings = ctx.session.call(Intent::Read, rpc).await?.settings;
-        let deadline = settings
-            .iter()
-            .find(|setting| setting.key == "stonith_deadline_ms")
-            .and_then(|setting| setting.value.parse().ok())
-            .unwrap_or(60_000);
-        session = session.with_min_timeout(Duration::from_millis(deadline) + Duration::from_secs(10));
+        session = session.with_min_timeout(power_off_timeout(&ctx.session).await?);
     }
     let intent = if request.off { Intent::Write } else { Intent::Read };
     let rpc = async |mut client: Client| client.test_fence(request.clone()).await;
@@ -197,6 +186,18 @@ async fn test(ctx: &CommandContext, request: TestFenceRequest) -> Result<(), Fai
         )?,
     }
     check_test_results(&test, request.off)
+}
+
+/// Returns how long the agents may take to power off a machine, plus time for the status queries that precede it.
+async fn power_off_timeout(session: &Session) -> Result<Duration, Failure> {
+    let rpc = async |mut client: Client| client.get_settings(GetSettingsRequest {}).await;
+    let settings = session.call(Intent::Read, rpc).await?.settings;
+    let deadline_ms = settings
+        .iter()
+        .find(|setting| setting.key == "stonith_deadline_ms")
+        .and_then(|setting| setting.value.parse().ok())
+        .unwrap_or(60_000);
+    Ok(Duration::from_millis(deadline_ms) + Duration::from_secs(10))
 }
 
 fn row(result: &FenceTestResult) -> Vec<String> {

@@ -106,37 +106,62 @@ fn keepalived(cluster: &Cluster, args: &Args) -> Result<String, Failure> {
             "keepalived needs --address IP/BITS and --interface NAME",
         ));
     };
-    let node_address = args.node.as_ref().map(|name| {
-        let member = cluster.members.iter().find(|member| member.name == *name);
-        member.ok_or_else(|| {
-            Failure::usage(format!(
-                "node \"{name}\" is not a member of cluster \"{}\"",
-                cluster.name
-            ))
-        })
-    });
-    let node_address = node_address.transpose()?.map(|member| member.http.clone());
-    let port = cluster
-        .members
-        .iter()
-        .find_map(|member| member.http.rsplit(':').next());
-    let port = port.filter(|port| !port.is_empty()).unwrap_or("8008");
-    let agent = node_address.unwrap_or_else(|| format!("127.0.0.1:{port}"));
-    // Derive the router ID from the cluster name, so that it is equal on all nodes and unlikely to match another
-    // cluster's.
-    let router = cluster
-        .name
-        .bytes()
-        .fold(7_u32, |sum, byte| (sum * 31 + u32::from(byte)) % 254)
-        + 1;
+    let agent = agent_http_address(cluster, args.node.as_deref())?;
+    let (name, router_id) = (&cluster.name, virtual_router_id(&cluster.name));
     Ok(format!(
-        "global_defs {{\n    enable_script_security\n    script_user nobody\n}}\n\
-         vrrp_script primary {{\n    script \"/usr/bin/curl -fs -m 1 -o /dev/null http://{agent}/primary\"\n    \
-         interval 1\n    timeout 1\n    fall 1\n    rise 1\n}}\n\
-         vrrp_instance {name} {{\n    state BACKUP\n    interface {interface}\n    virtual_router_id {router}\n    priority 100\n    \
-         advert_int 1\n    virtual_ipaddress {{\n        {address}\n    }}\n    track_script {{\n        primary\n    }}\n}}\n",
-        name = cluster.name
+        r#"global_defs {{
+    enable_script_security
+    script_user nobody
+}}
+vrrp_script primary {{
+    script "/usr/bin/curl -fs -m 1 -o /dev/null http://{agent}/primary"
+    interval 1
+    timeout 1
+    fall 1
+    rise 1
+}}
+vrrp_instance {name} {{
+    state BACKUP
+    interface {interface}
+    virtual_router_id {router_id}
+    priority 100
+    advert_int 1
+    virtual_ipaddress {{
+        {address}
+    }}
+    track_script {{
+        primary
+    }}
+}}
+"#
     ))
+}
+
+/// Returns the HTTP address of `node`, or else the loopback address with the first member's port.
+fn agent_http_address(cluster: &Cluster, node: Option<&str>) -> Result<String, Failure> {
+    let Some(name) = node else {
+        let port = cluster
+            .members
+            .iter()
+            .find_map(|member| member.http.rsplit(':').next());
+        let port = port.filter(|port| !port.is_empty()).unwrap_or("8008");
+        return Ok(format!("127.0.0.1:{port}"));
+    };
+    match cluster.members.iter().find(|member| member.name == name) {
+        Some(member) => Ok(member.http.clone()),
+        None => Err(Failure::usage(format!(
+            "node \"{name}\" is not a member of cluster \"{}\"",
+            cluster.name
+        ))),
+    }
+}
+
+/// Derives the ID from the cluster name, so that it is equal on all nodes and unlikely to match another cluster's.
+fn virtual_router_id(cluster_name: &str) -> u32 {
+    let hash = cluster_name
+        .bytes()
+        .fold(7_u32, |sum, byte| (sum * 31 + u32::from(byte)) % 254);
+    hash + 1
 }
 
 /// Generates a PgBouncer configuration with transaction pooling, which requires TLS from clients and servers.

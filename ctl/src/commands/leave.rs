@@ -53,30 +53,9 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     }
     let session = globals.session()?;
     // Agents that have left cannot show which cluster they belong to, and nothing remains to be changed there.
-    let begun = status(&session.clone().unverified())
-        .await
-        .ok()
-        .filter(|it| it.has_begun);
-    let begun = match begun {
+    let begun = match status_if_begun(&session.clone().unverified()).await {
         Some(begun) => begun,
-        None => {
-            let plan = request(
-                &session,
-                LeaveRequest {
-                    dry_run: true,
-                    only_this_node: false,
-                },
-            )
-            .await?;
-            let preflight = Preflight::of_agents(&session).await.changes("end", plan.notes);
-            preflight.pass(
-                globals.output,
-                args.consent,
-                "Leave pgctl permanently?",
-                Unattended::Refuse,
-            )?;
-            request(&session, LeaveRequest::default()).await?
-        }
+        None => confirm_and_begin(globals, args, &session).await?,
     };
     let nodes = wait_for(&session, &begun.members, args.wait).await?;
     if globals.output == Format::Json {
@@ -92,6 +71,26 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     output::line(
         "The agents are idle now. You can uninstall pgctl, or run \"sudo systemctl disable --now pgctl-agent\".",
     )
+}
+
+async fn confirm_and_begin(
+    globals: &Globals,
+    args: &Args,
+    session: &Session,
+) -> Result<DepartureStatus, Failure> {
+    let dry_run = LeaveRequest {
+        dry_run: true,
+        only_this_node: false,
+    };
+    let plan = request(session, dry_run).await?;
+    let preflight = Preflight::of_agents(session).await.changes("end", plan.notes);
+    preflight.pass(
+        globals.output,
+        args.consent,
+        "Leave pgctl permanently?",
+        Unattended::Refuse,
+    )?;
+    request(session, LeaveRequest::default()).await
 }
 
 fn print_consequences(node: &DepartureStatus) -> Result<(), Failure> {
@@ -120,27 +119,23 @@ async fn status(session: &Session) -> Result<DepartureStatus, Failure> {
     session.call_with_channel(Intent::Read, rpc).await
 }
 
+/// Returns `None` if the departure has not begun, or if no agent responds.
+async fn status_if_begun(session: &Session) -> Option<DepartureStatus> {
+    status(session).await.ok().filter(|it| it.has_begun)
+}
+
 async fn request(session: &Session, request: LeaveRequest) -> Result<DepartureStatus, Failure> {
     let rpc = async |channel| DepartureClient::new(channel).leave(request).await;
-    match session
-        .call_with_channel(
-            if request.dry_run {
-                Intent::Read
-            } else {
-                Intent::Write
-            },
-            rpc,
-        )
-        .await
-    {
+    let intent = if request.dry_run {
+        Intent::Read
+    } else {
+        Intent::Write
+    };
+    match session.call_with_channel(intent, rpc).await {
         // An agent may restart before it has answered. Its status then shows the outcome.
         Err(failure @ Failure::Unknown { .. }) => {
             tokio::time::sleep(POLL_TIMEOUT).await;
-            status(session)
-                .await
-                .ok()
-                .filter(|it| it.has_begun)
-                .ok_or(failure)
+            status_if_begun(session).await.ok_or(failure)
         }
         result => result,
     }

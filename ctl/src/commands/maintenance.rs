@@ -45,6 +45,22 @@ enum Operation {
     Analyze,
 }
 
+impl Operation {
+    fn tables_query(self) -> &'static str {
+        match self {
+            Operation::Vacuum => TO_VACUUM,
+            Operation::Analyze => TO_ANALYZE,
+        }
+    }
+
+    fn command(self) -> &'static str {
+        match self {
+            Operation::Vacuum => "VACUUM (ANALYZE, SKIP_LOCKED)",
+            Operation::Analyze => "ANALYZE (SKIP_LOCKED)",
+        }
+    }
+}
+
 #[derive(Serialize)]
 struct TableResult {
     database: String,
@@ -98,58 +114,71 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let client = server.connect(None).await?;
     require_primary(&client).await?;
     let databases = select_databases(&client, &args.database).await?;
-    let (tables_query, command) = match args.what {
-        Operation::Vacuum => (TO_VACUUM, "VACUUM (ANALYZE, SKIP_LOCKED)"),
-        Operation::Analyze => (TO_ANALYZE, "ANALYZE (SKIP_LOCKED)"),
-    };
-    let (mut tables_done, mut tables_failed) = (0, 0);
+    let mut counts = Counts::default();
     'databases: for database in &databases {
         let client = server.connect(Some(database)).await?;
         client
             .rows(THROTTLE_SQL)
             .await
-            .map_err(|error| connection_error(tables_done, &error))?;
-        let tables = query(&client, tables_query).await?;
-        for quoted in tables.read(quoted_table_name).map_err(unexpected_result)? {
+            .map_err(|error| connection_error(counts.attempted, &error))?;
+        let tables = query(&client, args.what.tables_query()).await?;
+        for table in tables.read(quoted_table_name).map_err(unexpected_result)? {
             if is_time_up() {
                 eprintln!("time limit reached; run the command again to continue");
                 break 'databases;
             }
-            wait_for_standbys(&client, tables_done).await?;
-            let started = Instant::now();
-            let outcome = process(&client, command, &quoted)
-                .await
-                .map_err(|error| connection_error(tables_done, &error))?;
-            let problem = match outcome {
-                Outcome::Done => String::new(),
-                Outcome::Locked => "skipped: another session has locked the table".to_owned(),
-                Outcome::Failed(why) => {
-                    tables_failed += 1;
-                    why
-                }
-            };
-            tables_done += 1;
-            show(
-                format,
-                TableResult {
-                    database: database.clone(),
-                    table: quoted,
-                    seconds: started.elapsed().as_secs_f64(),
-                    problem,
-                },
-            )?;
+            let result = maintain_table(&client, args.what, database, table, &mut counts).await?;
+            show(format, result)?;
         }
     }
-    if tables_failed > 0 {
+    let Counts { attempted, failed } = counts;
+    if failed > 0 {
         return Err(Failure::refused(
             "maintenance-failed",
-            format!("could not process {tables_failed} of {tables_done} tables"),
+            format!("could not process {failed} of {attempted} tables"),
         ));
     }
-    if tables_done == 0 && format == Format::Table && !is_time_up() {
+    if attempted == 0 && format == Format::Table && !is_time_up() {
         output::line("no table needs maintenance")?;
     }
     Ok(())
+}
+
+/// The numbers of tables so far.
+#[derive(Default)]
+struct Counts {
+    attempted: usize,
+    failed: usize,
+}
+
+/// Processes one table once the standbys have caught up, and counts it.
+async fn maintain_table(
+    client: &Client,
+    operation: Operation,
+    database: &str,
+    table: String,
+    counts: &mut Counts,
+) -> Result<TableResult, Failure> {
+    wait_for_standbys(client, counts.attempted).await?;
+    let started = Instant::now();
+    let outcome = process(client, operation.command(), &table)
+        .await
+        .map_err(|error| connection_error(counts.attempted, &error))?;
+    let problem = match outcome {
+        Outcome::Done => String::new(),
+        Outcome::Locked => "skipped: another session has locked the table".to_owned(),
+        Outcome::Failed(why) => {
+            counts.failed += 1;
+            why
+        }
+    };
+    counts.attempted += 1;
+    Ok(TableResult {
+        database: database.to_owned(),
+        table,
+        seconds: started.elapsed().as_secs_f64(),
+        problem,
+    })
 }
 
 async fn require_primary(client: &Client) -> Result<(), Failure> {

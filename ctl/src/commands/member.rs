@@ -132,61 +132,65 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
             };
             add(ctx, request).await
         }
-        Verb::Remove { name, yes } => {
-            super::slot_warnings::before_discarding(&ctx.session.cluster().await?, name);
-            confirm(&format!("Remove {name} from the cluster permanently?"), *yes)?;
-            let change = remove(&ctx.session, name).await?;
-            let message = format!(
-                "node \"{name}\" removed; to use its machine again, run \"sudo pgctl leave --node\" there"
-            );
-            report(ctx, &change, &message, "the node is not a member")
-        }
-        Verb::Tag { name, tags, unset } => {
-            let request = TagMemberRequest {
-                request: Session::request_id(),
-                name: name.clone(),
-                set: tags.iter().map(|tag| parse_tag(tag)).collect::<Result<_, _>>()?,
-                unset: unset.clone(),
-            };
-            let rpc = async |mut client: Client| client.tag_member(request.clone()).await;
-            let change = ctx.session.call(Intent::Write, rpc).await?;
-            effect::confirm(&ctx.session, |node| {
-                match node.member.holder || node.member.name == *name {
-                    true => node.replication(),
-                    false => Effect::Observed,
-                }
-            })
-            .await?;
-            report(
-                ctx,
-                &change,
-                &format!("tags of node \"{name}\" updated"),
-                "tags are unchanged",
-            )
-        }
-        Verb::Maintenance { name, switch, ends } => {
-            let on = *switch == Switch::On;
-            let change = set_maintenance(&ctx.session, name, on, ends.unix_ms()?).await?;
-            effect::confirm(&ctx.session, |node| {
-                match node.member.holder && node.member.name != *name {
-                    true => node.replication(),
-                    false => node.agent(),
-                }
-            })
-            .await?;
-            let state = if on {
-                "in maintenance mode and excluded from automatic decisions"
-            } else {
-                "no longer in maintenance mode"
-            };
-            report(
-                ctx,
-                &change,
-                &format!("{name} is {state}"),
-                "maintenance mode is unchanged",
-            )
-        }
+        Verb::Remove { name, yes } => confirm_and_remove(ctx, name, *yes).await,
+        Verb::Tag { name, tags, unset } => change_tags(ctx, name, tags, unset).await,
+        Verb::Maintenance { name, switch, ends } => switch_maintenance(ctx, name, *switch, ends).await,
     }
+}
+
+async fn confirm_and_remove(ctx: &CommandContext, name: &str, yes: bool) -> Result<(), Failure> {
+    super::slot_warnings::before_discarding(&ctx.session.cluster().await?, name);
+    confirm(&format!("Remove {name} from the cluster permanently?"), yes)?;
+    let change = remove(&ctx.session, name).await?;
+    let message =
+        format!("node \"{name}\" removed; to use its machine again, run \"sudo pgctl leave --node\" there");
+    report(ctx, &change, &message, "the node is not a member")
+}
+
+async fn change_tags(
+    ctx: &CommandContext,
+    name: &str,
+    tags: &[String],
+    unset: &[String],
+) -> Result<(), Failure> {
+    let request = TagMemberRequest {
+        request: Session::request_id(),
+        name: name.to_owned(),
+        set: tags.iter().map(|tag| parse_tag(tag)).collect::<Result<_, _>>()?,
+        unset: unset.to_vec(),
+    };
+    let rpc = async |mut client: Client| client.tag_member(request.clone()).await;
+    let change = ctx.session.call(Intent::Write, rpc).await?;
+    effect::confirm(&ctx.session, |node| {
+        match node.member.holder || node.member.name == name {
+            true => node.replication(),
+            false => Effect::Observed,
+        }
+    })
+    .await?;
+    let message = format!("tags of node \"{name}\" updated");
+    report(ctx, &change, &message, "tags are unchanged")
+}
+
+async fn switch_maintenance(
+    ctx: &CommandContext,
+    name: &str,
+    switch: Switch,
+    ends: &ExpiryArgs,
+) -> Result<(), Failure> {
+    let change = set_maintenance(&ctx.session, name, switch == Switch::On, ends.unix_ms()?).await?;
+    effect::confirm(&ctx.session, |node| {
+        match node.member.holder && node.member.name != name {
+            true => node.replication(),
+            false => node.agent(),
+        }
+    })
+    .await?;
+    let message = match switch {
+        Switch::On => format!("{name} is in maintenance mode and excluded from automatic decisions"),
+        Switch::Off => format!("{name} is no longer in maintenance mode"),
+    };
+    report(ctx, &change, &message, "maintenance mode is unchanged")
 }
 
 async fn add(ctx: &CommandContext, request: AddMemberRequest) -> Result<(), Failure> {
@@ -276,17 +280,24 @@ pub(super) async fn set_maintenance(
 fn parse_tag(text: &str) -> Result<(String, String), Failure> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => {
-            let names = agent_core::cluster::KNOWN_TAGS.map(|tag| tag.name);
-            let is_close = |known: &&&str| strsim::damerau_levenshtein(known, name) <= known.len() / 4;
-            if let Some(known) = names.iter().find(is_close).filter(|_| !names.contains(&name)) {
-                effect::warn(&format!(
-                    "tag \"{name}\" has no effect on the agents; did you mean \"{known}\"?"
-                ));
-            }
+            warn_if_misspelled(name);
             Ok((name.to_owned(), value.to_owned()))
         }
         _ => Err(Failure::usage(format!(
             "invalid tag {text:?}: expected NAME=VALUE"
         ))),
+    }
+}
+
+fn warn_if_misspelled(tag_name: &str) {
+    let known_names = agent_core::cluster::KNOWN_TAGS.map(|tag| tag.name);
+    if known_names.contains(&tag_name) {
+        return;
+    }
+    let is_close = |known: &str| strsim::damerau_levenshtein(known, tag_name) <= known.len() / 4;
+    if let Some(known) = known_names.into_iter().find(|known| is_close(known)) {
+        effect::warn(&format!(
+            "tag \"{tag_name}\" has no effect on the agents; did you mean \"{known}\"?"
+        ));
     }
 }

@@ -95,10 +95,6 @@ pub(super) type Client = ProceduresClient<Channel>;
 
 pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let session = &ctx.session;
-    let control = |id| ControlRequest {
-        request: Session::request_id(),
-        id,
-    };
     let procedure = match &args.command {
         Command::List { all } => return display::list(ctx.format, &list(session, *all).await?),
         Command::Show(target) => find(session, target).await?,
@@ -110,56 +106,75 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
             });
             return expect_state(&ended.await?, State::Succeeded);
         }
-        Command::Pause(target) => {
-            let request = control(find(session, target).await?.id);
-            call_procedures(session, Intent::Write, async |mut client| {
-                client.pause(request.clone()).await
-            })
-            .await?
-        }
-        Command::Resume(target) => {
-            let request = control(find(session, target).await?.id);
-            call_procedures(session, Intent::Write, async |mut client| {
-                client.resume(request.clone()).await
-            })
-            .await?
-        }
+        Command::Pause(target) => pause(session, find(session, target).await?.id).await?,
+        Command::Resume(target) => resume(session, find(session, target).await?.id).await?,
         Command::Cancel {
             target,
             no_wait,
             consent,
         } => {
             let found = find(session, target).await?;
-            let title = display::title(&found);
-            let deleted = match found.kind() {
-                _ if found.ended_unix_ms.is_some() => None,
-                Kind::Restore => Some("the restored copy; the original data returns".to_owned()),
-                Kind::Upgrade => Some("the new cluster, with its data directories".to_owned()),
-                _ => None,
-            };
-            Preflight::of_agents(session)
-                .await
-                .change("cancel", format!("{title}, {}", display::summary(&found)))
-                .changes("delete", deleted)
-                .pass(
-                    ctx.format,
-                    *consent,
-                    &format!("Cancel {title}?"),
-                    Unattended::Refuse,
-                )?;
-            let request = control(found.id);
-            let mut current = call_procedures(session, Intent::Write, async |mut client| {
-                client.cancel(request.clone()).await
-            })
-            .await?;
-            if !no_wait {
-                current = watch(session, by_id(found.id), print_error).await?;
-                expect_state(&current, State::Canceled)?;
+            confirm_cancellation(ctx, &found, *consent).await?;
+            let canceling = cancel(session, found.id).await?;
+            if *no_wait {
+                canceling
+            } else {
+                let ended = watch(session, by_id(found.id), print_error).await?;
+                expect_state(&ended, State::Canceled)?;
+                ended
             }
-            current
         }
     };
     display::show(ctx.format, &procedure)
+}
+
+fn control_request(id: u64) -> ControlRequest {
+    ControlRequest {
+        request: Session::request_id(),
+        id,
+    }
+}
+
+async fn pause(session: &Session, id: u64) -> Result<Procedure, Failure> {
+    let request = control_request(id);
+    let rpc = async |mut client: Client| client.pause(request.clone()).await;
+    call_procedures(session, Intent::Write, rpc).await
+}
+
+async fn resume(session: &Session, id: u64) -> Result<Procedure, Failure> {
+    let request = control_request(id);
+    let rpc = async |mut client: Client| client.resume(request.clone()).await;
+    call_procedures(session, Intent::Write, rpc).await
+}
+
+async fn cancel(session: &Session, id: u64) -> Result<Procedure, Failure> {
+    let request = control_request(id);
+    let rpc = async |mut client: Client| client.cancel(request.clone()).await;
+    call_procedures(session, Intent::Write, rpc).await
+}
+
+async fn confirm_cancellation(
+    ctx: &CommandContext,
+    procedure: &Procedure,
+    consent: Consent,
+) -> Result<(), Failure> {
+    let title = display::title(procedure);
+    let deleted = match procedure.kind() {
+        _ if procedure.ended_unix_ms.is_some() => None,
+        Kind::Restore => Some("the restored copy; the original data returns".to_owned()),
+        Kind::Upgrade => Some("the new cluster, with its data directories".to_owned()),
+        _ => None,
+    };
+    Preflight::of_agents(&ctx.session)
+        .await
+        .change("cancel", format!("{title}, {}", display::summary(procedure)))
+        .changes("delete", deleted)
+        .pass(
+            ctx.format,
+            consent,
+            &format!("Cancel {title}?"),
+            Unattended::Refuse,
+        )
 }
 
 pub(super) async fn call_procedures<T>(

@@ -61,13 +61,7 @@ async fn reinitialize(ctx: &CommandContext, args: &Args) -> Result<(), Failure> 
     let member = members
         .first()
         .ok_or_else(|| reinit_failed(name, "it is not a data node"))?;
-    if member.fenced.is_some() {
-        return Err(Failure::Refused {
-            id: "not-copied".to_owned(),
-            message: format!("cannot reinitialize node \"{name}\": it is fenced"),
-            hint: format!("Run \"pgctl unfence {name}\" first."),
-        });
-    }
+    reject_if_fenced(member)?;
     let plan = check(ctx, member, args).await?;
     let action = match args.delete_old_data {
         true => "permanently delete its old data directory",
@@ -97,26 +91,11 @@ async fn reinitialize(ctx: &CommandContext, args: &Args) -> Result<(), Failure> 
         );
     }
     let began = Instant::now();
-    if cluster
+    let supports_procedures = cluster
         .feature_level
-        .is_some_and(|level| level.level >= PROCEDURE_LEVEL)
-    {
-        // Look the procedure up by the ID of the request that started it.
-        let selector = GetRequest {
-            id: 0,
-            request: request.request,
-        };
-        let finished_procedure = procedure::watch(&ctx.session, selector, procedure::print_error).await?;
-        if finished_procedure.state() != State::Succeeded {
-            let prefix = format!("{name}: ");
-            return Err(reinit_failed(
-                name,
-                finished_procedure
-                    .detail
-                    .strip_prefix(&prefix)
-                    .unwrap_or(&finished_procedure.detail),
-            ));
-        }
+        .is_some_and(|level| level.level >= PROCEDURE_LEVEL);
+    if supports_procedures {
+        follow_procedure(ctx, name, request.request).await?;
     } else {
         follow_events(ctx, name, next_event).await?;
     }
@@ -125,6 +104,18 @@ async fn reinitialize(ctx: &CommandContext, args: &Args) -> Result<(), Failure> 
         ctx.format,
         format!("{name}: reinitialized and streaming after {seconds:.1} s"),
     )
+}
+
+fn reject_if_fenced(member: &Member) -> Result<(), Failure> {
+    if member.fenced.is_none() {
+        return Ok(());
+    }
+    let name = &member.name;
+    Err(Failure::Refused {
+        id: "not-copied".to_owned(),
+        message: format!("cannot reinitialize node \"{name}\": it is fenced"),
+        hint: format!("Run \"pgctl unfence {name}\" first."),
+    })
 }
 
 /// Has the node check that a copy is possible. Returns `None` if its agent is too old for that, except in a dry run.
@@ -189,55 +180,78 @@ fn reinit_failed(name: &str, why: &str) -> Failure {
     }
 }
 
+/// Waits for the procedure that the request `request_id` has started.
+async fn follow_procedure(ctx: &CommandContext, name: &str, request_id: String) -> Result<(), Failure> {
+    let selector = GetRequest {
+        id: 0,
+        request: request_id,
+    };
+    let ended = procedure::watch(&ctx.session, selector, procedure::print_error).await?;
+    if ended.state() == State::Succeeded {
+        return Ok(());
+    }
+    let why = ended.detail.strip_prefix(&format!("{name}: "));
+    Err(reinit_failed(name, why.unwrap_or(&ended.detail)))
+}
+
 /// Waits for a reinitialization that has no procedure record, because some agents are too old.
 async fn follow_events(ctx: &CommandContext, name: &str, next_event: u64) -> Result<(), Failure> {
     let mut meter = Meter::new(name);
-    // First read the events until the old data directory has been set aside, then poll until the standby streams.
+    wait_until_set_aside(ctx, name, next_event).await?;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        match state_of(ctx, name).await {
+            Some(state) if is_streaming(&state) => return Ok(()),
+            Some(state) => meter.update(state),
+            None => {}
+        }
+    }
+}
+
+/// Reads the events from `next_event` on, until the node's old data directory has been set aside.
+async fn wait_until_set_aside(ctx: &CommandContext, name: &str, next_event: u64) -> Result<(), Failure> {
+    // Events have no field for the node. Agents without procedure records put its name before the text.
+    let prefix = format!("{name}: ");
     let (mut started, mut set_aside) = (false, false);
     let mut last_active = Instant::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if !set_aside {
-            // Events have no field for the node. Agents without procedure records put its name before the text.
-            let prefix = format!("{name}: ");
-            for event in events(ctx, next_event).await.unwrap_or_default() {
-                let is = |kind: EventKind| event.kind == kind.name();
-                match event.text.strip_prefix(&prefix) {
-                    Some(_) if is(EventKind::ReinitStarted) => started = true,
-                    Some(_) if is(EventKind::DataSetAside) => set_aside = true,
-                    Some(why) if is(EventKind::ReinitFailed) => return Err(reinit_failed(name, why)),
-                    _ => {}
-                }
+        for event in events(ctx, next_event).await.unwrap_or_default() {
+            let is = |kind: EventKind| event.kind == kind.name();
+            match event.text.strip_prefix(&prefix) {
+                Some(_) if is(EventKind::ReinitStarted) => started = true,
+                Some(_) if is(EventKind::DataSetAside) => set_aside = true,
+                Some(why) if is(EventKind::ReinitFailed) => return Err(reinit_failed(name, why)),
+                _ => {}
             }
-            // Extend the timeout only while the standby is not streaming. If it streams again, its agent has lost the
-            // request, for example in a restart.
-            if started
-                && state_of(ctx, name)
-                    .await
-                    .is_some_and(|state| MemberState::from_name(&state) != Some(MemberState::Streaming))
-            {
-                last_active = Instant::now();
-            }
-            if !set_aside && last_active.elapsed() > START_TIMEOUT {
-                return Err(Failure::Refused {
-                    id: "not-begun".to_owned(),
-                    message: format!(
-                        "reinitialization of node \"{name}\" did not start within {} s",
-                        START_TIMEOUT.as_secs()
-                    ),
-                    hint: format!("Run \"pgctl explain --node {name}\"."),
-                });
-            }
-            continue;
         }
-        let Some(state) = state_of(ctx, name).await else {
-            continue;
-        };
-        if MemberState::from_name(&state) == Some(MemberState::Streaming) {
+        // Extend the timeout only while the standby is not streaming. If it streams again, its agent has lost the
+        // request, for example in a restart.
+        if started
+            && state_of(ctx, name)
+                .await
+                .is_some_and(|state| !is_streaming(&state))
+        {
+            last_active = Instant::now();
+        }
+        if set_aside {
             return Ok(());
         }
-        meter.update(state);
+        if last_active.elapsed() > START_TIMEOUT {
+            return Err(Failure::Refused {
+                id: "not-begun".to_owned(),
+                message: format!(
+                    "reinitialization of node \"{name}\" did not start within {} s",
+                    START_TIMEOUT.as_secs()
+                ),
+                hint: format!("Run \"pgctl explain --node {name}\"."),
+            });
+        }
     }
+}
+
+fn is_streaming(state: &str) -> bool {
+    MemberState::from_name(state) == Some(MemberState::Streaming)
 }
 
 async fn state_of(ctx: &CommandContext, name: &str) -> Option<String> {

@@ -10,13 +10,15 @@ use crate::output::{self, Format};
 use crate::preflight::{Preflight, Unattended};
 use crate::session::Session;
 use agent_core::cluster::Departure;
-use proto::control::{DepartureStatus, LeaveRequest};
+use proto::control::{Cluster, DepartureStatus, LeaveRequest};
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// How long an agent may take to learn of its removal, or to exit.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
+/// An entry in the list of what ends.
+const SERVER_ENDS: &str = "its server, whose data directory is renamed";
 
 /// The part of the agent's record that matters here.
 #[derive(Deserialize)]
@@ -26,8 +28,8 @@ struct Record {
 }
 
 fn finished_record(node: &LocalNode) -> Option<Record> {
-    let record: Record =
-        serde_json::from_slice(&limits::read(node.current_state_dir().join(Departure::FILE)).ok()?).ok()?;
+    let bytes = limits::read(node.current_state_dir().join(Departure::FILE)).ok()?;
+    let record: Record = serde_json::from_slice(&bytes).ok()?;
     record.status.result.is_some().then_some(record)
 }
 
@@ -50,25 +52,26 @@ pub(super) async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     if result.is_some() || !node.current_state_dir().join("identity.json").exists() {
         confirm(preflight)?;
     } else {
-        result = Some(
-            Box::pin(end_membership(globals, args, &node, |changes| {
-                confirm(preflight.clone().changes("end", changes))
-            }))
-            .await?,
-        );
+        let confirm_changes = |changes: Vec<String>| confirm(preflight.clone().changes("end", changes));
+        result = Some(Box::pin(end_membership(globals, args, &node, confirm_changes)).await?);
     }
     let aside = set_aside(&args.config, &node)?;
     if let Some(unit) = result.as_mut().and_then(|it| it.unit_file.as_mut()) {
         *unit = unit.replacen(&*node.state_dir.to_string_lossy(), &aside.to_string_lossy(), 1);
     }
-    if globals.output == Format::Json {
+    report(globals.output, &node.name, result)
+}
+
+/// `result` is `None` if the node has never been a member.
+fn report(format: Format, name: &str, result: Option<DepartureStatus>) -> Result<(), Failure> {
+    if format == Format::Json {
         return output::json(&result);
     }
     if let Some(result) = &result {
-        output::one_line(format!("{}: {}", node.name, result.result()))?;
-    }
-    if let Some(result) = result.filter(|it| it.unit_file.is_some()) {
-        print_consequences(&result)?;
+        output::one_line(format!("{name}: {}", result.result()))?;
+        if result.unit_file.is_some() {
+            print_consequences(result)?;
+        }
     }
     output::line("This machine is ready for \"pgctl init\" or \"pgctl join\".")
 }
@@ -81,52 +84,68 @@ async fn end_membership(
     confirm: impl Fn(Vec<String>) -> Result<(), Failure>,
 ) -> Result<DepartureStatus, Failure> {
     let session = node.session(vec![node.peer.clone()], globals.timeout)?;
-    let leave = async |dry_run| {
-        request(
-            &session,
-            LeaveRequest {
-                dry_run,
-                only_this_node: true,
-            },
-        )
-        .await
-    };
-    let is_member =
-        |failure: &Failure| matches!(failure, Failure::Refused { id, .. } if id == "still-a-member");
-    let stops = "its server, whose data directory is renamed".to_owned();
-    match leave(true).await {
-        Ok(plan) if plan.primary.is_empty() => confirm(vec![stops])?,
+    match leave(&session, Mode::DryRun).await {
+        Ok(plan) if plan.primary.is_empty() => confirm(vec![SERVER_ENDS.to_owned()])?,
         Ok(plan) => confirm(plan.notes)?,
-        Err(failure) if is_member(&failure) => {
+        Err(failure) if is_still_member(&failure) => {
             let cluster = session.cluster().await?;
-            if cluster.holder == node.name {
-                return Err(Failure::Refused {
-                    id: "is-primary".to_owned(),
-                    message: format!("node \"{}\" is the primary", node.name),
-                    hint: "Run \"pgctl switchover\" first. For the whole cluster to leave, omit --node."
-                        .to_owned(),
-                });
-            }
+            reject_if_primary(&cluster, &node.name)?;
             crate::commands::slot_warnings::before_discarding(&cluster, &node.name);
-            confirm(vec!["its membership".to_owned(), stops])?;
-            let others = cluster
-                .members
-                .iter()
-                .filter(|it| it.name != node.name)
-                .map(|it| it.peer.clone());
-            remove_member(&node.session(others.collect(), globals.timeout)?, &node.name).await?;
+            confirm(vec!["its membership".to_owned(), SERVER_ENDS.to_owned()])?;
+            let other_agents = node.session(other_peers(&cluster, &node.name), globals.timeout)?;
+            remove_member(&other_agents, &node.name).await?;
         }
         Err(failure) => return Err(failure),
     }
+    leave_once_removed(&session).await?;
+    let agents = [(node.name.clone(), node.peer.clone())].into();
+    Ok(wait_for(&session, &agents, args.wait).await?.remove(0))
+}
+
+#[derive(PartialEq, Eq)]
+enum Mode {
+    DryRun,
+    Execute,
+}
+
+async fn leave(session: &Session, mode: Mode) -> Result<DepartureStatus, Failure> {
+    let leave_request = LeaveRequest {
+        dry_run: mode == Mode::DryRun,
+        only_this_node: true,
+    };
+    request(session, leave_request).await
+}
+
+/// Repeats the request until the agent has learned of its removal.
+async fn leave_once_removed(session: &Session) -> Result<(), Failure> {
     let started = Instant::now();
-    while let Err(failure) = leave(false).await {
-        if !is_member(&failure) || started.elapsed() > AGENT_TIMEOUT {
+    while let Err(failure) = leave(session, Mode::Execute).await {
+        if !is_still_member(&failure) || started.elapsed() > AGENT_TIMEOUT {
             return Err(failure);
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    let agents = [(node.name.clone(), node.peer.clone())].into();
-    Ok(wait_for(&session, &agents, args.wait).await?.remove(0))
+    Ok(())
+}
+
+fn is_still_member(failure: &Failure) -> bool {
+    matches!(failure, Failure::Refused { id, .. } if id == "still-a-member")
+}
+
+fn reject_if_primary(cluster: &Cluster, name: &str) -> Result<(), Failure> {
+    if cluster.holder != name {
+        return Ok(());
+    }
+    Err(Failure::Refused {
+        id: "is-primary".to_owned(),
+        message: format!("node \"{name}\" is the primary"),
+        hint: "Run \"pgctl switchover\" first. For the whole cluster to leave, omit --node.".to_owned(),
+    })
+}
+
+fn other_peers(cluster: &Cluster, name: &str) -> Vec<String> {
+    let others = cluster.members.iter().filter(|it| it.name != name);
+    others.map(|it| it.peer.clone()).collect()
 }
 
 /// Removes the member `name`, after taking it out of the synchronous set if necessary.
@@ -150,10 +169,10 @@ async fn remove_member(session: &Session, name: &str) -> Result<(), Failure> {
 /// Sets the files of a node that has left aside, so that it can be set up again. Returns its data directory, if that is
 /// still in use.
 pub fn set_aside_if_left(config: &Path) -> Result<Option<PathBuf>, Failure> {
-    let Some((node, record)) = LocalNode::read(config)
-        .ok()
-        .and_then(|it| finished_record(&it).map(|record| (it, record)))
-    else {
+    let Ok(node) = LocalNode::read(config) else {
+        return Ok(None);
+    };
+    let Some(record) = finished_record(&node) else {
         return Ok(None);
     };
     set_aside(config, &node)?;
@@ -176,30 +195,32 @@ fn set_aside(config: &Path, node: &LocalNode) -> Result<PathBuf, Failure> {
         ));
     }
     let suffix = format!("left-{}", crate::wall_time::now_ms() / 1000);
-    let rename = |path: &Path| {
-        let aside = PathBuf::from(format!("{}.{suffix}", path.display()));
-        match std::fs::rename(path, &aside) {
-            Ok(()) => eprintln!("renamed \"{}\" to \"{}\"", path.display(), aside.display()),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => {
-                return Err(Failure::local(format!(
-                    "could not rename \"{}\": {error}",
-                    path.display()
-                )));
-            }
-        }
-        Ok(aside)
-    };
     // The configuration goes last, because a repeated command needs it.
-    let aside = rename(&node.state_dir)?;
+    let aside = rename_with_suffix(&node.state_dir, &suffix)?;
     for name in ["cluster.key", "cluster.tokens", "node.volumes"] {
-        rename(&config.with_file_name(name))?;
+        rename_with_suffix(&config.with_file_name(name), &suffix)?;
     }
-    rename(config)?;
+    rename_with_suffix(config, &suffix)?;
     // An agent that has left exits when its record is gone.
     let started = Instant::now();
     while local_node::is_listening(&node.peer) && started.elapsed() < AGENT_TIMEOUT {
         std::thread::sleep(Duration::from_millis(50));
+    }
+    Ok(aside)
+}
+
+/// Renames `path` if it exists, and returns the new path.
+fn rename_with_suffix(path: &Path, suffix: &str) -> Result<PathBuf, Failure> {
+    let aside = PathBuf::from(format!("{}.{suffix}", path.display()));
+    match std::fs::rename(path, &aside) {
+        Ok(()) => eprintln!("renamed \"{}\" to \"{}\"", path.display(), aside.display()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+        Err(error) => {
+            return Err(Failure::local(format!(
+                "could not rename \"{}\": {error}",
+                path.display()
+            )));
+        }
     }
     Ok(aside)
 }
