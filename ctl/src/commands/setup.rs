@@ -33,6 +33,7 @@ use crate::session::Session;
 use agent_core::cluster::InitialState;
 use agent_core::view::MemberState;
 use node_file::{HBA, NodeFile};
+use rebuild::Rebuilt;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -209,20 +210,11 @@ pub async fn init(globals: &Globals, mut args: InitArgs) -> Result<(), Failure> 
     let is_new_with_repository =
         rebuilt.is_none() && node.repository.is_some() && file.could_bootstrap_alone()?;
     let has_data = file.system_id().is_some();
-    // Start the agent, and wait until the new cluster accepts writes.
     let session = open_session(globals, file.peer()?, &file.secret_file())?;
     let is_started = service::start(&args.options)?;
     let waits = is_started && !args.options.no_wait;
     if waits {
-        let needs_standby = rebuilt.as_ref().is_some_and(|it| it.needs_standby);
-        wait::until_ready(&session, &session, file.name()?, |cluster, member| {
-            safety::primary_is_open(cluster)
-                || (needs_standby && member.holder && member.state() == Some(MemberState::Running))
-        })
-        .await?;
-        if let Some(rebuilt) = &rebuilt {
-            rebuilt.wait_for_takeover(&file).await?;
-        }
+        wait_for_first_node(&session, &file, rebuilt.as_ref()).await?;
     }
     // A node that loses its state must not create a second cluster.
     let settings = super::config::read_from(&session).await.ok();
@@ -251,14 +243,42 @@ pub async fn init(globals: &Globals, mut args: InitArgs) -> Result<(), Failure> 
              second cluster if it lost its state."
         );
     }
-    if globals.output == Format::Json {
+    print_result(globals.output, &file, rebuilt.as_ref(), is_started, &command)
+}
+
+/// Waits until the new cluster accepts writes, or lacks only a standby for that.
+async fn wait_for_first_node(
+    session: &Session,
+    file: &NodeFile,
+    rebuilt: Option<&Rebuilt>,
+) -> Result<(), Failure> {
+    let needs_standby = rebuilt.is_some_and(|it| it.needs_standby);
+    wait::until_ready(session, session, file.name()?, |cluster, member| {
+        safety::primary_is_open(cluster)
+            || (needs_standby && member.holder && member.state() == Some(MemberState::Running))
+    })
+    .await?;
+    if let Some(rebuilt) = rebuilt {
+        rebuilt.wait_for_takeover(file).await?;
+    }
+    Ok(())
+}
+
+fn print_result(
+    format: Format,
+    file: &NodeFile,
+    rebuilt: Option<&Rebuilt>,
+    is_started: bool,
+    command: &str,
+) -> Result<(), Failure> {
+    if format == Format::Json {
         let mut result = serde_json::json!({ "node": file.name()?, "started": is_started, "join": command });
-        if let Some(rebuilt) = &rebuilt {
+        if let Some(rebuilt) = rebuilt {
             result["not_restored"] = serde_json::json!(rebuilt.not_restored);
         }
         return output::json(&result);
     }
-    if let Some(rebuilt) = &rebuilt {
+    if let Some(rebuilt) = rebuilt {
         rebuilt.print();
     }
     eprintln!(
@@ -296,8 +316,8 @@ async fn configure_first_node(args: &InitArgs) -> Result<NodeFile, Failure> {
     }
     let mut new_files = Vec::from_iter(new_secret_file(config, &generate_secret()?)?);
     let cluster_name = args.cluster_name.as_deref().unwrap_or("main");
-    // Each `None` here and in the next call means that there is no existing cluster to join.
-    let mut file = NodeFile::new(config, node, cluster_name, machine::address(node, None)?, None)?;
+    let address = machine::address(node, None)?;
+    let mut file = NodeFile::new(config, node, cluster_name, address, None)?;
     args.checklist.apply(&mut file)?;
     network::check_ports(&file, None).await?;
     prerequisites::check(&file, &BTreeMap::new())?;
@@ -307,28 +327,10 @@ async fn configure_first_node(args: &InitArgs) -> Result<NodeFile, Failure> {
         may_initialize: true,
     };
     repositories::check(&file, node, &expected)?;
-    // A restored database may be meant to replace its source, which needs the new cluster's ID.
     if let Some(system_id) = &expected.system_id {
-        match repositories::find_owned_archive(&file, node, system_id).await {
-            Ok(None) => {}
-            Ok(Some(owned)) => eprintln!(
-                "warning: {owned}, so the new cluster cannot archive its WAL; if that cluster is permanently gone, \
-                 run the \"pgctl repo take-over\" command that \"pgctl status\" shows"
-            ),
-            Err(failure) => eprintln!(
-                "warning: could not check who owns the archive: {}",
-                failure.message()
-            ),
-        }
+        warn_if_archive_is_owned(&file, node, system_id).await;
     }
-    let mut initial = previous_settings::adopt(&mut file)?;
-    initial.is_new = initial.state.settings.is_empty();
-    file.move_hba_entries(&mut initial.state.settings);
-    if node.repository.is_some() {
-        backups::add_schedules(&mut initial.state.settings, args.checklist.has_retention());
-        args.checklist
-            .keep_archive_command(&file, &mut initial.state.settings)?;
-    }
+    let initial = initial_state(args, &mut file)?;
     if !initial.state.settings.is_empty() {
         new_files.push(initial_state_file(node, &initial)?);
     }
@@ -336,6 +338,34 @@ async fn configure_first_node(args: &InitArgs) -> Result<NodeFile, Failure> {
     new_files.into_iter().try_for_each(NewFile::finish)?;
     previous_settings::remove_isolation_file(&file)?;
     Ok(file)
+}
+
+/// Only warns, because a restored database may be meant to replace its source, which needs the new cluster's ID.
+async fn warn_if_archive_is_owned(file: &NodeFile, node: &NodeOptions, system_id: &str) {
+    match repositories::find_owned_archive(file, node, system_id).await {
+        Ok(None) => {}
+        Ok(Some(owned)) => eprintln!(
+            "warning: {owned}, so the new cluster cannot archive its WAL; if that cluster is permanently gone, \
+             run the \"pgctl repo take-over\" command that \"pgctl status\" shows"
+        ),
+        Err(failure) => eprintln!(
+            "warning: could not check who owns the archive: {}",
+            failure.message()
+        ),
+    }
+}
+
+/// Returns the settings with which the new cluster starts.
+fn initial_state(args: &InitArgs, file: &mut NodeFile) -> Result<InitialState, Failure> {
+    let mut initial = previous_settings::adopt(file)?;
+    initial.is_new = initial.state.settings.is_empty();
+    file.move_hba_entries(&mut initial.state.settings);
+    if args.options.node.repository.is_some() {
+        backups::add_schedules(&mut initial.state.settings, args.checklist.has_retention());
+        args.checklist
+            .keep_archive_command(file, &mut initial.state.settings)?;
+    }
+    Ok(initial)
 }
 
 /// Creates a session with one agent that authenticates with the credential in `secret_file`.
@@ -362,9 +392,10 @@ fn initial_state_file(node: &NodeOptions, initial: &InitialState) -> Result<NewF
 /// Writes the secret file unless it already exists. The returned file is removed on drop unless it is finished.
 fn new_secret_file(config: &Path, secret: &str) -> Result<Option<NewFile>, Failure> {
     let path = node_file::secret_file(config);
-    (!path.exists())
-        .then(|| private_file(&path, &format!("{secret}\n"), 0o600))
-        .transpose()
+    if path.exists() {
+        return Ok(None);
+    }
+    private_file(&path, &format!("{secret}\n"), 0o600).map(Some)
 }
 
 /// Creates a file with permissions `mode`. It is removed on drop unless `finish` is called.
@@ -375,10 +406,9 @@ fn private_file(path: &Path, text: &str, mode: u32) -> Result<NewFile, Failure> 
             "Run the command with sudo.",
         )
     };
-    path.parent()
-        .map(std::fs::create_dir_all)
-        .transpose()
-        .map_err(failed)?;
+    if let Some(parent) = path.parent() {
+        std::fs::create_dir_all(parent).map_err(failed)?;
+    }
     let mut file = NewFile::create(path, mode)?;
     file.write(text.as_bytes()).map_err(failed)?;
     Ok(file)

@@ -12,6 +12,9 @@ use proto::control::Cluster;
 use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
+/// An address that is reserved for documentation, so that the route to it is the default route.
+const ON_DEFAULT_ROUTE: &str = "192.0.2.1:9";
+
 /// Derives a node name from the first label of the host name: lowercase, at most 40 characters, and with `-` in place
 /// of characters other than letters, digits and `_`.
 pub(super) fn name() -> String {
@@ -38,34 +41,31 @@ pub(super) fn name() -> String {
 /// Returns `--address`, or else detects this machine's address: the source address of the route to `member`, the only
 /// address, or that of the default route.
 pub(super) fn address(options: &NodeOptions, member: Option<&str>) -> Result<IpAddr, Failure> {
-    // Connecting a UDP socket chooses a route, and sends nothing.
-    let source_for = |target: &str| {
-        ["0.0.0.0:0", "[::]:0"].iter().find_map(|any| {
-            let socket = UdpSocket::bind(any).ok()?;
-            socket
-                .connect(target)
-                .and_then(|()| socket.local_addr())
-                .ok()
-                .map(|it| it.ip())
-        })
-    };
     let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
     let local_ips = interfaces.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()));
     let local_ips: Vec<IpAddr> = local_ips
         .filter(|ip| !ip.is_loopback() && !ip.is_link_local())
         .map(IpAddr::from)
         .collect();
-    // 192.0.2.1 is reserved for documentation, so the route to it is the default route.
     let detected = match (member, local_ips.as_slice()) {
-        (Some(member), _) => source_for(member),
+        (Some(member), _) => source_address_for(member),
         (None, [only]) => Some(*only),
-        (None, _) => source_for("192.0.2.1:9"),
+        (None, _) => source_address_for(ON_DEFAULT_ROUTE),
     };
     options.address.or(detected).ok_or_else(|| {
         setup_error(
             format!("could not choose an address among {local_ips:?}"),
             "Specify it with --address.",
         )
+    })
+}
+
+/// Connecting a UDP socket chooses a route, and sends nothing.
+fn source_address_for(target: &str) -> Option<IpAddr> {
+    ["0.0.0.0:0", "[::]:0"].iter().find_map(|any| {
+        let socket = UdpSocket::bind(any).ok()?;
+        socket.connect(target).ok()?;
+        Some(socket.local_addr().ok()?.ip())
     })
 }
 
@@ -88,22 +88,7 @@ pub(super) fn server(
     cluster_name: &str,
     cluster: Option<&Cluster>,
 ) -> Result<Server, Failure> {
-    // Under root, the server runs as `postgres`. Otherwise it runs as the current user.
-    let account = match Uid::effective() {
-        uid if uid.is_root() => User::from_name("postgres"),
-        uid => User::from_uid(uid),
-    };
-    let account = account.ok().flatten();
-    let account = account.ok_or_else(|| {
-        setup_error(
-            "user \"postgres\" does not exist".to_owned(),
-            "Install PostgreSQL first.",
-        )
-    })?;
-    if Uid::effective().is_root() {
-        // From now on, the `os_account` functions access files with this account's permissions instead of root's.
-        os_account::register(&account).map_err(|error| Failure::local(error.to_string()))?;
-    }
+    let account = register_account()?;
     let data_dir = absolute(
         options
             .data_dir
@@ -111,15 +96,6 @@ pub(super) fn server(
             .unwrap_or(&account.dir.join(cluster_name)),
     )?;
     let data_version = existing_version(&data_dir, cluster)?;
-    // Find the cluster's major version: `version_num` 170004 is version 17. A member that reports none yields 0.
-    let cluster_version = cluster.and_then(|cluster| {
-        cluster
-            .members
-            .iter()
-            .map(|member| member.version_num / 10_000)
-            .max()
-    });
-    // `data_version` is set if there is an existing database to adopt. Check that nothing prevents its adoption.
     let is_running = data_version.is_some() && is_running(&data_dir);
     if is_running && !data_dir.join("postgresql.conf").exists() {
         let message = format!(
@@ -135,7 +111,7 @@ pub(super) fn server(
     let adopted_port = data_version.is_some().then(|| configured_port(&data_dir));
     let bin_dir = binaries(
         options.bin_dir.as_deref(),
-        data_version.or(cluster_version.filter(|major| *major > 0)),
+        data_version.or(cluster.and_then(cluster_version)),
     )?;
     Ok(Server {
         account,
@@ -145,6 +121,32 @@ pub(super) fn server(
         socket_dir,
         adopted_port,
     })
+}
+
+/// Under root, the server runs as `postgres`. Otherwise it runs as the current user.
+fn register_account() -> Result<User, Failure> {
+    let account = match Uid::effective() {
+        uid if uid.is_root() => User::from_name("postgres"),
+        uid => User::from_uid(uid),
+    };
+    let account = account.ok().flatten();
+    let account = account.ok_or_else(|| {
+        setup_error(
+            "user \"postgres\" does not exist".to_owned(),
+            "Install PostgreSQL first.",
+        )
+    })?;
+    if Uid::effective().is_root() {
+        // From now on, the `os_account` functions access files with this account's permissions instead of root's.
+        os_account::register(&account).map_err(|error| Failure::local(error.to_string()))?;
+    }
+    Ok(account)
+}
+
+/// Returns the highest major version that a member reports.
+fn cluster_version(cluster: &Cluster) -> Option<u32> {
+    let majors = cluster.members.iter().map(|member| member.version_num / 10_000);
+    majors.max().filter(|major| *major > 0)
 }
 
 /// Returns the major version of the data directory that the node would adopt, or `None` if it is empty or missing. Any
@@ -157,13 +159,13 @@ fn existing_version(data_dir: &Path, cluster: Option<&Cluster>) -> Result<Option
             "Nothing was changed. Move it away, or choose another one with --data-dir.",
         )
     };
-    // The boolean tells whether the directory is empty. The `Err` in the last arm means that it does not exist.
-    match std::fs::read_dir(data_dir).map(|mut entries| entries.next().is_none()) {
-        Ok(false) => {}
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(unusable(&error.to_string()));
-        }
-        Ok(true) | Err(_) => return Ok(None),
+    let is_empty = match std::fs::read_dir(data_dir) {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => true,
+        Err(error) => return Err(unusable(&error.to_string())),
+    };
+    if is_empty {
+        return Ok(None);
     }
     let version = os_account::read_to_string(data_dir.join("PG_VERSION"))
         .ok()
@@ -172,17 +174,19 @@ fn existing_version(data_dir: &Path, cluster: Option<&Cluster>) -> Result<Option
     let system_id = os_account::read(data_dir.join("global/pg_control"))
         .ok()
         .and_then(|it| it.first_chunk().copied().map(u64::from_ne_bytes));
-    match (version.zip(system_id), cluster) {
-        (None, _) => Err(unusable(
+    let (Some(version), Some(system_id)) = (version, system_id) else {
+        return Err(unusable(
             "it is neither empty nor a data directory that the server's user can read",
-        )),
-        (Some((_, id)), Some(cluster)) if id.to_string() != cluster.system_id => {
+        ));
+    };
+    match cluster {
+        Some(cluster) if system_id.to_string() != cluster.system_id => {
             Err(unusable("it contains another database cluster"))
         }
-        (Some(_), None) if data_dir.join("standby.signal").exists() => {
+        None if data_dir.join("standby.signal").exists() => {
             Err(unusable("it is a standby; run \"pgctl init\" on its primary"))
         }
-        (Some(_), _) => Ok(version),
+        _ => Ok(Some(version)),
     }
 }
 
@@ -228,22 +232,9 @@ fn is_running(data_dir: &Path) -> bool {
 /// Returns the directory of the newest supported PostgreSQL binaries, restricted to major version `required` if that is
 /// set. Searches only `given` if it is set, and otherwise `PATH` and the usual installation directories.
 pub(super) fn binaries(given: Option<&Path>, required: Option<u32>) -> Result<PathBuf, Failure> {
-    let bin_dirs_under = |parent: &str, prefix: &'static str| {
-        let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
-        entries
-            .filter(move |entry| entry.file_name().to_string_lossy().starts_with(prefix))
-            .map(|entry| entry.path().join("bin"))
-    };
-    let in_path: Vec<PathBuf> =
-        std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).collect();
-    let candidates: Vec<PathBuf> = match given {
+    let candidates = match given {
         Some(given) => vec![absolute(given)?],
-        None => in_path
-            .into_iter()
-            .chain(bin_dirs_under("/usr/local", "pgsql"))
-            .chain(bin_dirs_under("/usr", "pgsql-"))
-            .chain(bin_dirs_under("/usr/lib/postgresql", ""))
-            .collect(),
+        None => usual_bin_dirs(),
     };
     let installed: Vec<(u32, PathBuf)> = candidates
         .into_iter()
@@ -256,19 +247,39 @@ pub(super) fn binaries(given: Option<&Path>, required: Option<u32>) -> Result<Pa
         .iter()
         .filter(|(major, _)| is_usable(major))
         .max_by_key(|(major, _)| *major);
-    newest.map(|(_, path)| path.clone()).ok_or_else(|| {
-        let supported = format!("{} to {}", SUPPORTED_VERSIONS.start(), SUPPORTED_VERSIONS.end());
-        let found: Vec<u32> = installed.iter().map(|(major, _)| *major).collect();
-        let message = match required {
-            Some(major) if !SUPPORTED_VERSIONS.contains(&major) => {
-                format!("PostgreSQL {major} is not supported; pgctl supports {supported}")
-            }
-            Some(major) => format!("PostgreSQL {major} is required, but the versions found are {found:?}"),
-            None => format!("PostgreSQL {supported} is required, but the versions found are {found:?}"),
-        };
-        setup_error(
-            message,
-            "Install the PostgreSQL server package, or specify its binaries with --bin-dir.",
-        )
-    })
+    if let Some((_, path)) = newest {
+        return Ok(path.clone());
+    }
+    let found: Vec<u32> = installed.iter().map(|(major, _)| *major).collect();
+    Err(no_usable_version(required, &found))
+}
+
+fn usual_bin_dirs() -> Vec<PathBuf> {
+    let bin_dirs_under = |parent: &str, prefix: &'static str| {
+        let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
+        entries
+            .filter(move |entry| entry.file_name().to_string_lossy().starts_with(prefix))
+            .map(|entry| entry.path().join("bin"))
+    };
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path)
+        .chain(bin_dirs_under("/usr/local", "pgsql"))
+        .chain(bin_dirs_under("/usr", "pgsql-"))
+        .chain(bin_dirs_under("/usr/lib/postgresql", ""))
+        .collect()
+}
+
+fn no_usable_version(required: Option<u32>, found: &[u32]) -> Failure {
+    let supported = format!("{} to {}", SUPPORTED_VERSIONS.start(), SUPPORTED_VERSIONS.end());
+    let message = match required {
+        Some(major) if !SUPPORTED_VERSIONS.contains(&major) => {
+            format!("PostgreSQL {major} is not supported; pgctl supports {supported}")
+        }
+        Some(major) => format!("PostgreSQL {major} is required, but the versions found are {found:?}"),
+        None => format!("PostgreSQL {supported} is required, but the versions found are {found:?}"),
+    };
+    setup_error(
+        message,
+        "Install the PostgreSQL server package, or specify its binaries with --bin-dir.",
+    )
 }

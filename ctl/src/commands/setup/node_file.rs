@@ -42,6 +42,35 @@ pub(super) fn secret_file(config: &Path) -> PathBuf {
     std::path::absolute(config.with_file_name("cluster.key")).unwrap_or_default()
 }
 
+/// Returns whether `text` has pgctl's header, and no other comment. A `#` in a value of its `document` is not one.
+fn has_only_generated_comments(text: &str, document: &Document) -> bool {
+    let count_hashes = |text: &str| text.matches('#').count();
+    let body = text.strip_prefix(HEADER);
+    body.is_some_and(|body| count_hashes(body) == count_hashes(&document.table().to_string()))
+}
+
+/// Fails if a member has the same name at another peer address, or another name at the same address.
+fn check_no_conflicting_member(cluster: &Cluster, name: &str, peer: &str) -> Result<(), Failure> {
+    match cluster
+        .members
+        .iter()
+        .find(|member| (member.name == name) != (member.peer == peer))
+    {
+        None => Ok(()),
+        Some(other) => Err(setup_error(
+            format!(
+                "the cluster already has node \"{}\" at {}",
+                other.name, other.peer
+            ),
+            "Choose another --name, or first remove that node with \"pgctl member remove\".",
+        )),
+    }
+}
+
+fn member_entry(name: &str, peer: &str, witness: bool) -> Table {
+    toml! { name = name peer = peer witness = witness }
+}
+
 impl NodeFile {
     /// Loads the file of a node that is already set up. Returns `None` if it is missing or still the sample. Options
     /// that contradict the file are an error.
@@ -51,18 +80,13 @@ impl NodeFile {
         cluster_name: Option<&str>,
     ) -> Result<Option<NodeFile>, Failure> {
         let content = limits::read_to_string(path);
-        if content.as_deref().map_or_else(
-            |error| error.kind() == std::io::ErrorKind::NotFound,
-            |text| text == SAMPLE,
-        ) {
-            return Ok(None);
+        match &content {
+            Ok(text) if text == SAMPLE => return Ok(None),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            _ => {}
         }
         let document = local_node::read_file(path)?;
-        // The file must have pgctl's header, and no comment. A `#` in a value is not one.
-        let count_hashes = |text: &str| text.matches('#').count();
-        let is_generated = content.is_ok_and(|text| {
-            text.strip_prefix(HEADER).map(count_hashes) == Some(count_hashes(&document.table().to_string()))
-        });
+        let is_generated = content.is_ok_and(|text| has_only_generated_comments(&text, &document));
         let file = NodeFile {
             path: path.to_owned(),
             document,
@@ -79,18 +103,17 @@ impl NodeFile {
         options: &NodeOptions,
         entries: Option<&String>,
     ) -> Result<(), Failure> {
-        let local = self.get(HBA).and_then(Value::as_array).into_iter().flatten();
-        let known = Vec::from_iter(
-            local
-                .filter_map(Value::as_str)
-                .chain(entries.iter().flat_map(|it| it.lines())),
-        );
+        if self.is_witness() {
+            return Ok(());
+        }
+        let mut known = self.hba_lines();
+        known.extend(entries.iter().flat_map(|it| it.lines()));
         let mut wanted = options
             .allow
             .iter()
             .filter(|it| *it != NO_NETWORK)
             .map(|it| hba_entry(it));
-        match wanted.find(|entry| !known.contains(&entry.as_str()) && !self.is_witness()) {
+        match wanted.find(|entry| !known.contains(&entry.as_str())) {
             None => Ok(()),
             Some(entry) => Err(setup_error(
                 format!(
@@ -101,14 +124,18 @@ impl NodeFile {
         }
     }
 
+    fn hba_lines(&self) -> Vec<&str> {
+        let lines = self.get(HBA).and_then(Value::as_array).into_iter().flatten();
+        lines.filter_map(Value::as_str).collect()
+    }
+
     /// Makes the file's `pg_hba.conf` entries the first ones of the cluster setting, so that they have one home.
     pub(super) fn move_hba_entries(&mut self, settings: &mut BTreeMap<String, String>) {
-        let lines = self.get(HBA).and_then(Value::as_array).into_iter().flatten();
-        let entries = lines
-            .filter_map(Value::as_str)
-            .filter(|line| !line.starts_with('#'));
-        let entries = Vec::from_iter(entries.map(str::to_owned).chain(settings.remove(HBA))).join("\n");
-        settings.extend((!entries.is_empty()).then(|| (HBA.to_owned(), entries)));
+        let own = self.hba_lines().into_iter().filter(|line| !line.starts_with('#'));
+        let entries = Vec::from_iter(own.map(str::to_owned).chain(settings.remove(HBA))).join("\n");
+        if !entries.is_empty() {
+            settings.insert(HBA.to_owned(), entries);
+        }
         // An empty list would accept passwords from any address once the cluster setting is removed.
         self.set(HBA, vec!["# See the cluster setting postgres.hba."].into());
     }
@@ -199,8 +226,7 @@ impl NodeFile {
         crate::pg_tools::system_id(Path::new(self.document.text("postgres.data_dir")?))
     }
 
-    /// Fails if the node is set up for another cluster, has the state of a former member, or conflicts with a member: one
-    /// with the same name at another peer address, or with another name at the same address.
+    /// Fails if the node is set up for another cluster, has the state of a former member, or conflicts with a member.
     pub(super) fn check_belongs_to(&self, cluster: &Cluster) -> Result<(), Failure> {
         let (name, peer, configured_cluster) =
             (self.name()?, self.peer()?, self.required("cluster", "name")?);
@@ -235,20 +261,7 @@ impl NodeFile {
                 "Run \"sudo systemctl stop pgctl-agent\", and repeat the command.",
             ));
         }
-        match cluster
-            .members
-            .iter()
-            .find(|member| (member.name == name) != (member.peer == peer))
-        {
-            None => Ok(()),
-            Some(other) => Err(setup_error(
-                format!(
-                    "the cluster already has node \"{}\" at {}",
-                    other.name, other.peer
-                ),
-                "Choose another --name, or first remove that node with \"pgctl member remove\".",
-            )),
-        }
+        check_no_conflicting_member(cluster, name, peer)
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -275,18 +288,12 @@ impl NodeFile {
     /// Replaces `cluster.members` with the current members, through which the agent finds the cluster, and sets
     /// `cluster.join_only`. The change is only in memory until `install` is called.
     pub(super) fn list_members(&mut self, cluster: &Cluster) -> Result<(), Failure> {
-        let this_node = (self.name()?, self.peer()?, self.is_witness());
-        let others = cluster.members.iter().filter(|member| member.name != this_node.0);
-        let others = others.map(|member| {
-            (
-                member.name.as_str(),
-                member.peer.as_str(),
-                member.kind() == Some(MemberKind::Witness),
-            )
-        });
-        let entry =
-            |(name, peer, witness): (&str, &str, bool)| toml! { name = name peer = peer witness = witness };
-        let members: Vec<Table> = others.chain([this_node]).map(entry).collect();
+        let (name, peer) = (self.name()?, self.peer()?);
+        let others = cluster.members.iter().filter(|member| member.name != name);
+        let mut members: Vec<Table> = others
+            .map(|it| member_entry(&it.name, &it.peer, it.kind() == Some(MemberKind::Witness)))
+            .collect();
+        members.push(member_entry(name, peer, self.is_witness()));
         self.set("cluster.members", members.into());
         self.set("cluster.join_only", true.into());
         Ok(())

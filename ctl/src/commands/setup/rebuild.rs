@@ -15,16 +15,16 @@ use super::{
 };
 use crate::commands::restore::isolation;
 use crate::commands::restore::recovered_copy::{
-    PlannedCopy, RecoveryOptions, RestoredCopy, TargetArgs, selects_own_certificate,
+    Disabled, PlannedCopy, RecoveryOptions, RestoredCopy, TargetArgs, selects_own_certificate,
 };
 use crate::failure::Failure;
 use crate::new_file::{NewDirectories, NewFile};
 use crate::output::Format;
 use crate::preflight::{Consent, Preflight, Unattended};
-use agent_core::cluster::InitialState;
+use agent_core::cluster::{ClusterRecord, InitialState, SyncMode};
 use configuration::Configuration;
 use pg_conf_files::{Activity, PRELOADED, copy_settings};
-use repository::{IncarnationKey, Repository, latest_record};
+use repository::{IncarnationKey, Repository, TablespaceMapping, latest_record};
 use selection::{Mode, Omission, Selection, assigned_parameter};
 use serde::{Deserialize, Serialize};
 use source::Source;
@@ -182,26 +182,11 @@ fn earlier_result(args: &InitArgs, file: &NodeFile) -> Result<Rebuilt, Failure> 
 async fn rebuild(format: Format, args: &InitArgs, location: &str) -> Result<(NodeFile, Rebuilt), Failure> {
     let replaces = args.rebuild.mode() == Mode::Replace;
     let source = Source::open(args, location).await?;
-    // A dry run must not disturb a rebuild that is in progress.
-    let source_name = if args.rebuild.dry_run {
-        "rebuild-dry-run.toml"
-    } else {
-        "rebuild-source.toml"
-    };
-    let source_file = args.options.config.with_file_name(source_name);
-    // An interrupted attempt may have left it.
-    let _ = std::fs::remove_file(&source_file);
-    let entries = vec![source.entry.clone()];
-    let _removed_on_return = private_file(
-        &source_file,
-        &toml::toml! { archive = { repositories = entries } }.to_string(),
-        0o600,
-    )?;
-
+    let (source_file, _removed_on_return) = write_source_file(args, &source)?;
     let planned = PlannedCopy::new(&args.rebuild.target, &source.opened, &source_file).await?;
-    planned
-        .default_timeline()
-        .map_or(Ok(()), |timeline| source.check_was_reserved(timeline))?;
+    if let Some(timeline) = planned.default_timeline() {
+        source.check_was_reserved(timeline)?;
+    }
     let probes_addresses = replaces && !args.rebuild.ignore_old_addresses;
     if probes_addresses {
         source.check_no_node_responds().await?;
@@ -217,6 +202,44 @@ async fn rebuild(format: Format, args: &InitArgs, location: &str) -> Result<(Nod
     network::check_ports(&configuration.file, None).await?;
     planned.describe().iter().for_each(|line| eprintln!("{line}"));
     let tablespaces = planned.check(&work_dir)?;
+    confirm(format, &args.rebuild, &source, &data_dir, &tablespaces)?;
+
+    let copy = planned.restore(&work_dir).await?;
+    recover(args, &source, copy, &mut configuration).await?;
+    if probes_addresses {
+        source.check_no_node_responds().await?;
+    }
+    if replaces {
+        source.check_archive_is_unchanged().await?;
+    }
+    commit(args, &source, configuration)
+}
+
+/// Writes a file that lists the source repository, for the server's `restore_command`.
+fn write_source_file(args: &InitArgs, source: &Source) -> Result<(PathBuf, NewFile), Failure> {
+    // A dry run must not disturb a rebuild that is in progress.
+    let name = if args.rebuild.dry_run {
+        "rebuild-dry-run.toml"
+    } else {
+        "rebuild-source.toml"
+    };
+    let path = args.options.config.with_file_name(name);
+    // An interrupted attempt may have left it.
+    let _ = std::fs::remove_file(&path);
+    let entries = vec![source.entry.clone()];
+    let text = toml::toml! { archive = { repositories = entries } }.to_string();
+    let file = private_file(&path, &text, 0o600)?;
+    Ok((path, file))
+}
+
+fn confirm(
+    format: Format,
+    args: &RebuildArgs,
+    source: &Source,
+    data_dir: &Path,
+    tablespaces: &[TablespaceMapping],
+) -> Result<(), Failure> {
+    let replaces = args.mode() == Mode::Replace;
     let archive = &source.opened.incarnation_key;
     let question = format!(
         "The new cluster takes over archive {archive}, without the commits after the target or the end of the archive. \
@@ -231,17 +254,7 @@ async fn rebuild(format: Format, args: &InitArgs, location: &str) -> Result<(Nod
                 .map(|it| format!("tablespace {}", it.to.display())),
         )
         .changes("take over", replaces.then(|| format!("archive {archive}")))
-        .pass(format, args.rebuild.consent(), &question, Unattended::Refuse)?;
-
-    let copy = planned.restore(&work_dir).await?;
-    recover(args, &source, copy, &mut configuration).await?;
-    if probes_addresses {
-        source.check_no_node_responds().await?;
-    }
-    if replaces {
-        source.check_archive_is_unchanged().await?;
-    }
-    commit(args, &source, configuration)
+        .pass(format, args.consent(), &question, Unattended::Refuse)
 }
 
 /// Recovers the restored files with the new cluster's parameters.
@@ -253,35 +266,13 @@ async fn recover(
 ) -> Result<(), Failure> {
     let Configuration { file, selection, .. } = configuration;
     if source.record().is_none() {
-        let previous = previous_settings::read(copy.data_dir())?;
-        if let Some(superuser) = previous.superuser {
-            file.set("postgres.superuser", superuser.into());
-        }
-        if file.get("postgres.hba").is_none() {
-            file.set("postgres.hba", vec![crate::local_node::NO_HBA_ENTRY].into());
-        }
-        selection.add_settings(previous.settings, &|path| Path::new(path).exists());
-        args.rebuild.apply_overrides(selection)?;
-        selection.omit(
-            "schedules, other settings of pgctl, tags, revocations, hooks, poolers and virtual IPs",
-            "the repository has no record of them; PostgreSQL's parameters and pg_hba.conf are those of the backup",
-        );
+        use_settings_of_backup(&args.rebuild, copy.data_dir(), file, selection)?;
     }
     let assigned = args.rebuild.set.iter();
     let mut changed = Vec::from_iter(assigned.filter_map(|(key, _)| assigned_parameter(key)));
     if args.rebuild.clone {
-        let mut original = isolation::original_settings(copy.data_dir());
-        original.extend(selection.parameters());
-        // `recover` disables a clone's subscriptions one by one, and its archiving.
-        let mut jobs = copy_settings(&original);
-        jobs.retain(|it| {
-            it.activity == Activity::Jobs
-                && (it.name == PRELOADED || !changed.iter().any(|name| name == it.name))
-        });
-        changed.extend(jobs.iter().map(|it| it.name.to_owned()));
-        if let Some(Ok(parameters)) = selection.turn_off(&jobs, &original).map(toml::Value::try_from) {
-            file.set("postgres.parameters", parameters);
-        }
+        let turned_off = turn_off_jobs(copy.data_dir(), &changed, file, selection);
+        changed.extend(turned_off);
     }
     let options = RecoveryOptions {
         bin_dir: Path::new(file.required("postgres", "bin_dir")?),
@@ -298,6 +289,57 @@ async fn recover(
         .recover(&options)
         .await
         .map_err(|failure| setup_error(failure.message(), hint))?;
+    apply_disabled(disabled, file, selection);
+    selection.omit(
+        "replication slots, rows of unlogged tables, and edits of PostgreSQL's own files since the backup",
+        "backups and WAL do not contain them",
+    );
+    Ok(())
+}
+
+/// Takes the settings from the restored files, for a repository that has no cluster record.
+fn use_settings_of_backup(
+    args: &RebuildArgs,
+    data_dir: &Path,
+    file: &mut NodeFile,
+    selection: &mut Selection,
+) -> Result<(), Failure> {
+    let previous = previous_settings::read(data_dir)?;
+    if let Some(superuser) = previous.superuser {
+        file.set("postgres.superuser", superuser.into());
+    }
+    if file.get("postgres.hba").is_none() {
+        file.set("postgres.hba", vec![crate::local_node::NO_HBA_ENTRY].into());
+    }
+    selection.add_settings(previous.settings, &|path| Path::new(path).exists());
+    args.apply_overrides(selection)?;
+    selection.omit(
+        "schedules, other settings of pgctl, tags, revocations, hooks, poolers and virtual IPs",
+        "the repository has no record of them; PostgreSQL's parameters and pg_hba.conf are those of the backup",
+    );
+    Ok(())
+}
+
+/// Turns off a clone's background jobs, and returns the names of the parameters that do so. Of the parameters that the
+/// operator has `assigned`, it overrides only the preloaded libraries.
+fn turn_off_jobs(
+    data_dir: &Path,
+    assigned: &[String],
+    file: &mut NodeFile,
+    selection: &mut Selection,
+) -> Vec<String> {
+    let mut original = isolation::original_settings(data_dir);
+    original.extend(selection.parameters());
+    // `RestoredCopy::recover` disables a clone's subscriptions one by one, and its archiving.
+    let mut jobs = copy_settings(&original);
+    jobs.retain(|it| it.activity == Activity::Jobs);
+    jobs.retain(|it| it.name == PRELOADED || !assigned.iter().any(|name| name == it.name));
+    update_node_parameters(file, selection.turn_off(&jobs, &original));
+    jobs.iter().map(|it| it.name.to_owned()).collect()
+}
+
+/// Adapts the configuration to what the recovery has disabled, and lists that as not restored.
+fn apply_disabled(disabled: Disabled, file: &mut NodeFile, selection: &mut Selection) {
     for (name, path) in disabled.parameters {
         selection.lacks_certificate |= selects_own_certificate(&name, &path);
         selection.omit(
@@ -305,22 +347,21 @@ async fn recover(
             format!("\"{path}\" is not on this machine"),
         );
     }
-    if let Some(parameters) = selection.fall_back_to_cluster_certificate()
-        && let Ok(parameters) = toml::Value::try_from(parameters)
-    {
-        file.set("postgres.parameters", parameters);
-    }
+    update_node_parameters(file, selection.fall_back_to_cluster_certificate());
     for name in disabled.subscriptions {
         selection.omit(
             format!("subscription \"{name}\""),
             "it is disabled, because its slot belongs to the source",
         );
     }
-    selection.omit(
-        "replication slots, rows of unlogged tables, and edits of PostgreSQL's own files since the backup",
-        "backups and WAL do not contain them",
-    );
-    Ok(())
+}
+
+fn update_node_parameters(file: &mut NodeFile, changed: Option<&serde_json::Value>) {
+    if let Some(changed) = changed
+        && let Ok(parameters) = toml::Value::try_from(changed)
+    {
+        file.set("postgres.parameters", parameters);
+    }
 }
 
 /// Keeps all files, with `node.toml` as the last.
@@ -341,30 +382,19 @@ fn commit(
         let _ = std::fs::remove_file(state_dir.join(name));
     }
     let mut source_keys = None;
-    if let Some(record) = source.record().filter(|_| !args.rebuild.clone) {
-        let line = |(key, shared): (_, &agent_core::shared_config::SharedValue)| {
-            Some(format!(
-                "{key} = {}\n",
-                toml::Value::try_from(&shared.value).ok()?
-            ))
-        };
-        let text: String = record.config.iter().filter_map(line).collect();
-        new_files.push(private_file(
-            source_keys.insert(state_dir.join(SOURCE_KEYS_FILE)),
-            &text,
-            0o600,
-        )?);
+    if !args.rebuild.clone
+        && let Some(record) = source.record()
+    {
+        let path = state_dir.join(SOURCE_KEYS_FILE);
+        new_files.push(private_file(&path, &shared_keys_as_toml(record), 0o600)?);
+        source_keys = Some(path);
     }
     new_files.push(initial_state_file(&options, &selection.initial)?);
+    let sync_mode = selection.initial.state.settings.get("sync_mode");
     let rebuilt = Rebuilt {
         request: args.rebuild.request(),
         source_keys,
-        needs_standby: selection
-            .initial
-            .state
-            .settings
-            .get("sync_mode")
-            .is_some_and(|mode| mode == agent_core::cluster::SyncMode::Strict.name()),
+        needs_standby: sync_mode.is_some_and(|mode| mode == SyncMode::Strict.name()),
         former_cluster_ids: selection.initial.former_cluster_ids,
         not_restored: selection.not_restored,
     };
@@ -376,6 +406,14 @@ fn commit(
     new_files.into_iter().try_for_each(NewFile::finish)?;
     file.install()?;
     Ok((file, rebuilt))
+}
+
+fn shared_keys_as_toml(record: &ClusterRecord) -> String {
+    let lines = record.config.iter().filter_map(|(key, shared)| {
+        let value = toml::Value::try_from(&shared.value).ok()?;
+        Some(format!("{key} = {value}\n"))
+    });
+    lines.collect()
 }
 
 /// Returns the data directory, and the directory next to it in which it is restored.

@@ -61,7 +61,10 @@ pub(super) async fn fetch_record(
             Err(failure) => first_failure = first_failure.or(Some(failure)),
         }
     }
-    first_failure.filter(|_| !has_old_agent).map_or(Ok(None), Err)
+    match first_failure {
+        Some(failure) if !has_old_agent => Err(failure),
+        _ => Ok(None),
+    }
 }
 
 /// Copies `shared` into `file`, which was built from `options`, and writes the missing files. They are removed on drop
@@ -82,44 +85,61 @@ pub(super) fn apply(
         let mut value = Value::try_from(&entry.value)
             .map_err(|error| Failure::local(format!("invalid value for shared key \"{key}\": {error}")))?;
         match (key.as_str(), &mut value) {
-            ("postgres.hba", Value::Array(lines)) => {
-                let mut added: Vec<Value> = options
-                    .allow
-                    .iter()
-                    .map(|network| hba_entry(network).into())
-                    .collect();
-                added.retain(|entry| !lines.contains(entry));
-                lines.extend(added);
-            }
+            ("postgres.hba", Value::Array(lines)) => add_hba_entries(lines, &options.allow),
             (repositories::KEY, Value::Array(entries)) => repositories::apply_options(entries, options)?,
             ("address.primary", Value::Array(addresses)) if !addresses.is_empty() => {
                 file.set("address.interface", interface(file, addresses)?.into());
             }
             _ => {}
         }
-        // An option may have replaced the key file.
-        let is_named = |path: &&String| key != repositories::KEY || value.to_string().contains(path.as_str());
-        let named = entry.files.iter().filter(|(path, _)| is_named(path));
-        files.extend(named.map(|(path, content)| (key.as_str(), Path::new(path), content.as_ref())));
+        for (path, content) in &entry.files {
+            let is_replaced_by_option =
+                key == repositories::KEY && !value.to_string().contains(path.as_str());
+            if !is_replaced_by_option {
+                files.push(NamedFile {
+                    key,
+                    path: Path::new(path),
+                    content: content.as_ref(),
+                });
+            }
+        }
         file.set(key, value);
     }
     install_files(&files)
 }
 
-/// Writes the files that this machine lacks, each given with the key that names it. It never overwrites one.
-fn install_files(files: &[(&str, &Path, Option<&SharedFile>)]) -> Result<Vec<NewFile>, Failure> {
+fn add_hba_entries(lines: &mut Vec<Value>, networks: &[String]) {
+    let mut added: Vec<Value> = networks.iter().map(|network| hba_entry(network).into()).collect();
+    added.retain(|entry| !lines.contains(entry));
+    lines.extend(added);
+}
+
+/// A file that the value of a shared key names.
+struct NamedFile<'a> {
+    key: &'a str,
+    path: &'a Path,
+    /// `None` if the operator must install the file.
+    content: Option<&'a SharedFile>,
+}
+
+fn has_content(path: &Path, source: &SharedFile) -> bool {
+    limits::read(path).ok().as_deref() == Some(source.content.expose().as_bytes())
+}
+
+/// Writes the files that this machine lacks. It never overwrites one.
+fn install_files(files: &[NamedFile<'_>]) -> Result<Vec<NewFile>, Failure> {
     let (mut written, mut missing) = (Vec::new(), Vec::new());
-    for &(key, path, source) in files {
+    for &NamedFile { key, path, content } in files {
         if path.exists() {
-            if source
-                .is_some_and(|it| limits::read(path).ok().as_deref() != Some(it.content.expose().as_bytes()))
-            {
+            if content.is_some_and(|source| !has_content(path, source)) {
                 eprintln!(
                     "warning: keeping file \"{}\" ({key}), which differs from the cluster's",
                     path.display()
                 );
             }
-        } else if let Some((source, (uid, gid))) = source.and_then(|it| Some((it, local_owner(it)?))) {
+        } else if let Some(source) = content
+            && let Some((uid, gid)) = local_owner(source)
+        {
             let file = private_file(path, source.content.expose(), 0o600)?;
             file.set_access(uid, gid, source.mode & 0o777)?;
             eprintln!("copied file \"{}\" ({key})", path.display());

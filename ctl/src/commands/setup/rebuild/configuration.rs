@@ -1,23 +1,18 @@
 //! Builds the `node.toml`, the secret and the other files of a rebuilt cluster's first node.
 
+mod recorded_repositories;
+
 use super::super::node_file::{self, NodeFile};
-use super::super::repositories::{self, Expected, KEY_FIELDS, LOCATION_FIELDS};
-use super::super::{
-    InitArgs, NodeOptions, absolute, generate_secret, machine, new_secret_file, private_file, setup_error,
-    shared,
-};
+use super::super::repositories::{self, Expected};
+use super::super::{InitArgs, NodeOptions, generate_secret, machine, new_secret_file, setup_error, shared};
 use super::selection::{Machine, Mode, Selection};
-use super::source::{Source, UNNAMED};
+use super::source::Source;
 use crate::failure::Failure;
 use crate::new_file::NewFile;
 use crate::repositories::repository_failure;
-use agent_core::cluster::KnownRepository;
-use agent_core::shared_config::SharedConfig;
 use pg_formats::TimelineId;
-use redact::has_placeholder;
 use repository::{Repository, RepositoryConfig};
-use std::path::Path;
-use toml::Value;
+use std::path::{Path, PathBuf};
 
 /// The configuration of the first node. Its files are removed on drop unless they are finished.
 pub(super) struct Configuration {
@@ -48,21 +43,7 @@ impl Configuration {
         )?;
         // Without the restored data, the agent must wait instead of running `initdb`.
         file.set("cluster.awaits_data", true.into());
-        let mut selection = Selection::new(mode);
-        if let Some(record) = source.record() {
-            let machine = Machine {
-                node_name: file.name()?,
-                has_file: &|path| Path::new(path).exists(),
-                is_in_subnet: &|address| shared::interface_in_subnet(address).is_some(),
-            };
-            selection.add_record(record, source.latest.is_authenticated, &machine);
-        }
-        if source.latest.newer_is_damaged {
-            selection.omit(
-                "the latest changes of the configuration",
-                "their record in the repository is damaged",
-            );
-        }
+        let mut selection = select_from_record(source, mode, &file)?;
         args.rebuild.apply_overrides(&mut selection)?;
         let new_files = shared::apply(&mut file, &selection.config, &options)?;
         let mut configuration = Configuration {
@@ -82,13 +63,7 @@ impl Configuration {
             Mode::Clone => configuration.check_repository_is_separate(source).await?,
         }
         if args.rebuild.dry_run && !configuration.options.no_repository_check {
-            // The check would initialize the empty location of a clone's repository.
-            for config in configuration.file.repositories()? {
-                let exists = Repository::is_initialized(&config)
-                    .await
-                    .map_err(repository_failure)?;
-                configuration.options.no_repository_check |= !exists;
-            }
+            configuration.skip_check_if_uninitialized().await?;
         }
         configuration.check(source)?;
         // A cluster that replaces its source under the same name takes the archive over.
@@ -96,6 +71,17 @@ impl Configuration {
             configuration.check_archive_is_unused(source).await?;
         }
         Ok(configuration)
+    }
+
+    /// The repository check would initialize the empty location of a clone's repository.
+    async fn skip_check_if_uninitialized(&mut self) -> Result<(), Failure> {
+        for config in self.file.repositories()? {
+            let exists = Repository::is_initialized(&config)
+                .await
+                .map_err(repository_failure)?;
+            self.options.no_repository_check |= !exists;
+        }
+        Ok(())
     }
 
     /// Fails if an earlier copy of the same database has archived under this cluster name.
@@ -160,186 +146,6 @@ impl Configuration {
         Ok(())
     }
 
-    /// Configures the source repository under its former name, and the cluster's other repositories if they can be
-    /// opened. An unusable one would stop all archiving.
-    async fn add_repositories(&mut self, source: &Source, to_the_end: bool) -> Result<(), Failure> {
-        let record = source.record().cloned().unwrap_or_default();
-        let stored = record.config.get(repositories::KEY);
-        let entries = stored.and_then(|it| it.value.as_array()).into_iter().flatten();
-        let mut others: Vec<Value> = entries.filter_map(|entry| Value::try_from(entry).ok()).collect();
-        let known_id = |entry: &Value| Some(record.state.repositories.get(name_of(entry))?.id.as_str());
-        // A source that the cluster did not know is a copy, which takes the place of the first repository.
-        let position = others
-            .iter()
-            .position(|entry| known_id(entry) == Some(source.opened.repository.id()));
-        let former = (!others.is_empty()).then(|| others.remove(position.unwrap_or(0)));
-        if former.is_none() && source.entry.get("retention").is_none() {
-            self.selection.omit(
-                "the repository's name and retention",
-                "they are not stored; no backup expires",
-            );
-        }
-        // The original of such a copy may still exist, and have more WAL.
-        if let Some(original) = open_directory(former.as_ref().filter(|_| position.is_none()), source).await {
-            self.compare(source, &original, to_the_end).await?;
-        }
-        let own = self.source_entry(source, former)?;
-        self.record_repository(&own, &source.opened.repository);
-        let mut usable = vec![own];
-        for entry in others {
-            let opened = match stored
-                .filter(|_| source.latest.is_authenticated && !has_placeholder(&entry.to_string()))
-            {
-                Some(stored) => {
-                    let mut single = stored.clone();
-                    single.value = serde_json::json!([entry]);
-                    self.open_other([(repositories::KEY.to_owned(), single)].into(), known_id(&entry))
-                        .await
-                }
-                None => Err(Failure::local(
-                    "its secrets or its authenticity require an encrypted repository",
-                )),
-            };
-            match opened {
-                Ok(repository) => {
-                    self.compare(source, &repository, to_the_end).await?;
-                    self.record_repository(&entry, &repository);
-                    usable.push(entry);
-                }
-                Err(failure) => {
-                    let mut reason = failure.message();
-                    match open_directory(Some(&entry), source).await {
-                        Some(repository) => self.compare(source, &repository, to_the_end).await?,
-                        None => reason += "; it was not checked for newer WAL",
-                    }
-                    self.selection
-                        .omit(format!("repository \"{}\"", name_of(&entry)), reason);
-                }
-            }
-        }
-        self.file.set(repositories::KEY, usable.into());
-        let former_ids = source
-            .owner
-            .iter()
-            .chain(source.record().map(|record| &record.cluster_id));
-        self.selection.initial.former_cluster_ids = former_ids.cloned().collect();
-        Ok(())
-    }
-
-    /// Fails if a restore `to_the_end` would miss WAL that `other` has, and takes over its revocations.
-    async fn compare(
-        &mut self,
-        source: &Source,
-        other: &Repository,
-        to_the_end: bool,
-    ) -> Result<(), Failure> {
-        let (incarnation, name) = (&source.opened.incarnation_key, other.name());
-        let read = tokio::try_join!(
-            repository::inventory(other, incarnation),
-            repository::latest_record(other, incarnation)
-        );
-        let (archived, record) = match read {
-            Ok((archived, latest)) => (archived, latest.record.unwrap_or_default()),
-            Err(error) => {
-                self.selection.omit(
-                    format!("any newer WAL in repository \"{name}\""),
-                    error.to_string(),
-                );
-                return Ok(());
-            }
-        };
-        if to_the_end && archived.written_ms.keys().max().copied() > source.last_segment {
-            return Err(Failure::Refused {
-                id: "repository-ahead".to_owned(),
-                message: format!("the cluster's repository \"{name}\" has newer WAL than the specified one"),
-                hint: "Restore from that repository. To lose those commits, specify a recovery target."
-                    .to_owned(),
-            });
-        }
-        let timelines = archived.histories.keys().chain([&record.timeline]);
-        self.highest_timeline = timelines.copied().fold(self.highest_timeline, TimelineId::max);
-        self.selection
-            .initial
-            .state
-            .credentials
-            .merge(&record.state.credentials);
-        if source
-            .record()
-            .is_some_and(|own| own.sequence < record.sequence && own.state.settings != record.state.settings)
-        {
-            self.selection.omit(
-                "the latest changes of the settings",
-                format!("only repository \"{name}\" has them"),
-            );
-        }
-        Ok(())
-    }
-
-    /// Installs the files of the one repository in `config`, and opens it.
-    async fn open_other(&mut self, config: SharedConfig, id: Option<&str>) -> Result<Repository, Failure> {
-        let mut trial = self.file.clone();
-        let new_files = shared::apply(&mut trial, &config, &self.options)?;
-        let config = trial
-            .repositories()?
-            .pop()
-            .ok_or_else(|| Failure::local("its entry is invalid"))?;
-        let repository = Repository::open(&config)
-            .await
-            .map_err(|error| Failure::local(error.to_string()))?;
-        if !id.is_some_and(|id| repository.is_or_replaces(id)) {
-            return Err(Failure::local("its location holds another repository"));
-        }
-        self.new_files.extend(new_files);
-        Ok(repository)
-    }
-
-    /// Combines the given location and key with the `former` name, compression and retention. The key file is copied
-    /// next to `node.toml`, because the given one may be temporary.
-    fn source_entry(&mut self, source: &Source, former: Option<Value>) -> Result<Value, Failure> {
-        let mut entry = source.entry.as_table().cloned().unwrap_or_default();
-        let mut former = former
-            .as_ref()
-            .and_then(Value::as_table)
-            .cloned()
-            .unwrap_or_default();
-        former.retain(|field, _| !LOCATION_FIELDS.contains(&field) && !KEY_FIELDS.contains(&field));
-        if name_of(&source.entry) == UNNAMED {
-            entry.insert("name".to_owned(), "main".into());
-        }
-        entry.extend(former);
-        let copy = absolute(&self.file.path().with_file_name("repository.key"))?;
-        if let Some(given) = source
-            .opened
-            .config
-            .key_file
-            .as_ref()
-            .filter(|it| it.parent() != copy.parent())
-        {
-            let key = limits::read_to_string(given).map_err(|error| {
-                Failure::local(format!("could not read file \"{}\": {error}", given.display()))
-            })?;
-            if limits::read_to_string(&copy).ok().as_ref() != Some(&key) {
-                self.new_files.push(private_file(&copy, &key, 0o600)?);
-            }
-            entry.insert("key_file".to_owned(), copy.display().to_string().into());
-        }
-        Ok(entry.into())
-    }
-
-    fn record_repository(&mut self, entry: &Value, repository: &Repository) {
-        let known = KnownRepository {
-            stored_secret: None,
-            id: repository.id().to_owned(),
-            encrypted: repository.has_key(),
-            latest_record: None,
-        };
-        self.selection
-            .initial
-            .state
-            .repositories
-            .insert(name_of(entry).to_owned(), known);
-    }
-
     /// Fails if a clone's `--repository` is, or is inside, a repository of its source.
     async fn check_repository_is_separate(&mut self, source: &Source) -> Result<(), Failure> {
         let Some(own) = self.file.repositories()?.pop() else {
@@ -349,14 +155,8 @@ impl Configuration {
             );
             return Ok(());
         };
-        let place = |config: &RepositoryConfig| match (&config.path, &config.s3) {
-            (Some(path), _) => path.canonicalize().ok(),
-            (None, s3) => s3
-                .as_ref()
-                .map(|s3| Path::new(&s3.bucket).join(s3.prefix.trim_matches('/'))),
-        };
-        let is_inside = place(&own)
-            .zip(place(&source.opened.config))
+        let is_inside = location(&own)
+            .zip(location(&source.opened.config))
             .is_some_and(|(own, of_source)| own.starts_with(of_source));
         let mut known = source
             .record()
@@ -375,18 +175,32 @@ impl Configuration {
     }
 }
 
-/// Opens the directory of `entry` for reading, with the source's key. It uses nothing else of the entry, which may be
-/// forged.
-async fn open_directory(entry: Option<&Value>, source: &Source) -> Option<Repository> {
-    let config = RepositoryConfig {
-        key_file: source.opened.config.key_file.clone(),
-        ..RepositoryConfig::directory(name_of(entry?), entry?.get("path")?.as_str()?)
-    };
-    Repository::open(&config).await.ok()
+fn select_from_record(source: &Source, mode: Mode, file: &NodeFile) -> Result<Selection, Failure> {
+    let mut selection = Selection::new(mode);
+    if let Some(record) = source.record() {
+        let machine = Machine {
+            node_name: file.name()?,
+            has_file: &|path| Path::new(path).exists(),
+            is_in_subnet: &|address| shared::interface_in_subnet(address).is_some(),
+        };
+        selection.add_record(record, source.latest.is_authenticated, &machine);
+    }
+    if source.latest.newer_is_damaged {
+        selection.omit(
+            "the latest changes of the configuration",
+            "their record in the repository is damaged",
+        );
+    }
+    Ok(selection)
 }
 
-fn name_of(entry: &Value) -> &str {
-    entry.get("name").and_then(Value::as_str).unwrap_or_default()
+/// Returns a repository's directory, or its bucket and prefix as a path.
+fn location(config: &RepositoryConfig) -> Option<PathBuf> {
+    if let Some(path) = &config.path {
+        return path.canonicalize().ok();
+    }
+    let s3 = config.s3.as_ref()?;
+    Some(Path::new(&s3.bucket).join(s3.prefix.trim_matches('/')))
 }
 
 /// Completes the options with the binaries of version `major`, and the ports that clients and load balancers know.

@@ -82,12 +82,10 @@ impl Selection {
     /// Selects from `record`. Unless it `is_authenticated`, anyone who can write to the repository may have forged it.
     pub fn add_record(&mut self, record: &ClusterRecord, is_authenticated: bool, machine: &Machine<'_>) {
         self.add_settings(record.state.settings.clone(), machine.has_file);
-        let is_empty = |shared: &SharedValue| key_is_unset(&shared.value);
-        for (key, shared) in record
-            .config
-            .iter()
-            .filter(|(key, it)| *key != repositories::KEY && !is_empty(it))
-        {
+        for (key, shared) in &record.config {
+            if key == repositories::KEY || is_empty_list(&shared.value) {
+                continue;
+            }
             let mut shared = shared.clone();
             if !is_authenticated {
                 shared.files.values_mut().for_each(|file| *file = None);
@@ -114,21 +112,7 @@ impl Selection {
                     .collect::<Vec<_>>()
                     .join("\n");
             }
-            let objection = if let Some(name) = parameter_name(&key) {
-                self.parameter_objection(name, &value, has_file)
-            } else if has_placeholder(&value) {
-                Some(NO_SECRETS.to_owned())
-            } else if key == "stonith" && value != "none" {
-                Some(OLD_MACHINES.to_owned())
-            } else if self.mode == Mode::Clone && key.ends_with("_schedule") && !value.is_empty() {
-                Some("a clone starts without scheduled jobs".to_owned())
-            } else {
-                Settings::default()
-                    .assign(&key, &value)
-                    .err()
-                    .map(|error| error.to_string())
-            };
-            match objection {
+            match self.setting_objection(&key, &value, has_file) {
                 Some(reason) => self.omit(format!("{key} = {}", redact::setting(&key, &value)), reason),
                 None => drop(self.initial.state.settings.insert(key, value)),
             }
@@ -164,14 +148,9 @@ impl Selection {
         original: &BTreeMap<String, String>,
     ) -> Option<&Value> {
         for same_activity in settings.chunk_by(|a, b| a.activity == b.activity) {
-            let commands = same_activity.iter().map(|it| match original.get(it.name) {
-                Some(value) => format!(
-                    "sudo pgctl config set postgres.{}={}",
-                    it.name,
-                    crate::output::shell_word(value)
-                ),
-                None => format!("sudo pgctl config unset postgres.{}", it.name),
-            });
+            let commands = same_activity
+                .iter()
+                .map(|it| command_to_restore(it.name, original));
             let commands = Vec::from_iter(commands).join(" && ");
             self.omit(
                 same_activity[0].activity.name(),
@@ -275,11 +254,13 @@ impl Selection {
                 shared.files.retain(|_, file| file.is_some());
                 let is_available = |path: &str| has_file(path) || shared.files.contains_key(path);
                 parameters.retain(|name, value| {
-                    let objection =
-                        self.parameter_objection(&name.to_ascii_lowercase(), &text(value), &is_available);
-                    objection
-                        .map(|reason| self.omit(format!("{key}.{name}"), reason))
-                        .is_none()
+                    let lowercase = name.to_ascii_lowercase();
+                    let Some(reason) = self.parameter_objection(&lowercase, &text(value), &is_available)
+                    else {
+                        return true;
+                    };
+                    self.omit(format!("{key}.{name}"), reason);
+                    false
                 });
             }
             (HBA, Value::Array(lines)) => {
@@ -288,6 +269,29 @@ impl Selection {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Returns why a cluster setting must not be restored.
+    fn setting_objection(
+        &mut self,
+        key: &str,
+        value: &str,
+        has_file: &dyn Fn(&str) -> bool,
+    ) -> Option<String> {
+        if let Some(name) = parameter_name(key) {
+            self.parameter_objection(name, value, has_file)
+        } else if has_placeholder(value) {
+            Some(NO_SECRETS.to_owned())
+        } else if key == "stonith" && value != "none" {
+            Some(OLD_MACHINES.to_owned())
+        } else if self.mode == Mode::Clone && key.ends_with("_schedule") && !value.is_empty() {
+            Some("a clone starts without scheduled jobs".to_owned())
+        } else {
+            Settings::default()
+                .assign(key, value)
+                .err()
+                .map(|error| error.to_string())
         }
     }
 
@@ -321,34 +325,22 @@ impl Selection {
             .take_while(|word| !word.starts_with('#'))
             .collect();
         // The method is the last word before the options. If there are none, the secret was in a comment.
-        let Some(options) = words
-            .iter()
-            .position(|word| word.contains('='))
-            .filter(|_| words.iter().any(|it| has_placeholder(it)))
-        else {
-            return words.join(" ");
+        let has_secret = words.iter().any(|word| has_placeholder(word));
+        let first_option = words.iter().position(|word| word.contains('='));
+        let method = match first_option {
+            Some(first_option) if has_secret => first_option.saturating_sub(1),
+            _ => return words.join(" "),
         };
         self.omit(
             format!("{HBA} entry \"{line}\""),
             format!("{NO_SECRETS}; the entry rejects its clients"),
         );
-        format!("{} reject", words[..options.saturating_sub(1)].join(" "))
+        format!("{} reject", words[..method].join(" "))
     }
 
-    /// Restores each node's tags under its name, whether they were set in `node.toml` or in the cluster.
+    /// Restores each node's tags under its name, except those that only a standby can have on this node.
     fn add_tags(&mut self, record: &ClusterRecord, node_name: &str) {
-        let mut all = record.state.tags.clone();
-        for member in &record.members {
-            let nofailover = member
-                .nofailover
-                .then(|| ("nofailover".to_owned(), "true".to_owned()));
-            for (tag, value) in member.tags.clone().into_iter().chain(nofailover) {
-                all.entry(member.name.clone())
-                    .or_default()
-                    .entry(tag)
-                    .or_insert(value);
-            }
-        }
+        let mut all = recorded_tags(record);
         if let Some(own) = all.get_mut(node_name) {
             for tag in STANDBY_TAGS {
                 let is_priority =
@@ -375,7 +367,7 @@ pub enum OverrideError {
     Combination(#[from] agent_core::cluster::SettingsError),
 }
 
-fn key_is_unset(value: &Value) -> bool {
+fn is_empty_list(value: &Value) -> bool {
     value.as_array().is_some_and(Vec::is_empty)
 }
 
@@ -383,6 +375,34 @@ fn key_is_unset(value: &Value) -> bool {
 pub fn assigned_parameter(key: &str) -> Option<String> {
     let name = parameter_name(key).or(key.strip_prefix("postgres."));
     name.map(str::to_ascii_lowercase)
+}
+
+/// Returns the command that gives the parameter `name` its `original` value.
+fn command_to_restore(name: &str, original: &BTreeMap<String, String>) -> String {
+    match original.get(name) {
+        Some(value) => format!(
+            "sudo pgctl config set postgres.{name}={}",
+            crate::output::shell_word(value)
+        ),
+        None => format!("sudo pgctl config unset postgres.{name}"),
+    }
+}
+
+/// Returns each node's tags by node name. Those set in the cluster override those of its `node.toml`.
+fn recorded_tags(record: &ClusterRecord) -> BTreeMap<String, BTreeMap<String, String>> {
+    let mut all = record.state.tags.clone();
+    for member in &record.members {
+        let nofailover = member
+            .nofailover
+            .then(|| ("nofailover".to_owned(), "true".to_owned()));
+        for (tag, value) in member.tags.clone().into_iter().chain(nofailover) {
+            all.entry(member.name.clone())
+                .or_default()
+                .entry(tag)
+                .or_insert(value);
+        }
+    }
+    all
 }
 
 fn parameter_name(key: &str) -> Option<&str> {

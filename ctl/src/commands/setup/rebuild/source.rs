@@ -63,20 +63,12 @@ impl Source {
     async fn read(opened: OpenedRepository, entry: Value) -> Result<Source, repository::Error> {
         let (repository, incarnation) = (&opened.repository, &opened.incarnation_key);
         let mut latest = latest_record(repository, incarnation).await?;
-        // After a major upgrade, later revocations and the current members are in the new version's record.
         for other in repository.all_incarnations().await? {
             if let Some(record) = &mut latest.record
                 && predecessors(repository, &other).await?.contains(incarnation)
             {
-                let newer = latest_record(repository, &other)
-                    .await?
-                    .record
-                    .unwrap_or_default();
-                record.state.credentials.merge(&newer.state.credentials);
-                record
-                    .secret
-                    .take_if(|secret| newer.secret.as_ref() != Some(secret));
-                record.members.extend(newer.members);
+                let newer = latest_record(repository, &other).await?.record;
+                merge_successor(record, newer.unwrap_or_default());
             }
         }
         let archived = repository::inventory(repository, incarnation).await?;
@@ -160,6 +152,15 @@ impl Source {
     }
 }
 
+/// After a major upgrade, later revocations and the current members are in the new version's record.
+fn merge_successor(record: &mut ClusterRecord, newer: ClusterRecord) {
+    record.state.credentials.merge(&newer.state.credentials);
+    if record.secret != newer.secret {
+        record.secret = None;
+    }
+    record.members.extend(newer.members);
+}
+
 fn still_running(evidence: &str, further_hint: &str) -> Failure {
     Failure::Refused {
         id: "source-is-running".to_owned(),
@@ -194,27 +195,12 @@ fn repository_entry(location: &str, key_file: Option<&Path>) -> Result<Value, Fa
 /// Returns the only incarnation that matches the options and had not been replaced by a major upgrade at the target time.
 async fn choose_incarnation(repository: &Repository, args: &InitArgs) -> Result<IncarnationKey, Failure> {
     let all = repository.all_incarnations().await.map_err(repository_failure)?;
-    let new_name = args
-        .cluster_name
-        .as_ref()
-        .filter(|name| all.iter().any(|it| it.cluster() == *name));
-    let cluster = args
-        .rebuild
-        .from_cluster
-        .as_ref()
-        .or(new_name.filter(|_| !args.rebuild.clone));
-    let mut candidates = all.clone();
-    candidates.retain(|it| cluster.is_none_or(|name| it.cluster() == name));
-    candidates.retain(|it| {
-        args.rebuild
-            .incarnation
-            .as_ref()
-            .is_none_or(|id| it.incarnation() == id)
-    });
-    if let Some(target_us) = args.rebuild.target.time()?.filter(|_| candidates.len() > 1) {
-        // The upper half of a system identifier is the second in which it was created.
-        let created = |it: &IncarnationKey| Some((it.incarnation().parse::<u64>().ok()? >> 32).cast_signed());
-        candidates.retain(|it| created(it) <= Some(target_us / 1_000_000));
+    let mut candidates = matching_options(&all, args);
+    let target_us = args.rebuild.target.time()?;
+    if candidates.len() > 1
+        && let Some(target_us) = target_us
+    {
+        candidates.retain(|it| creation_second(it) <= Some(target_us / 1_000_000));
     }
     for candidate in candidates.clone() {
         let replaced = predecessors(repository, &candidate)
@@ -222,27 +208,51 @@ async fn choose_incarnation(repository: &Repository, args: &InitArgs) -> Result<
             .map_err(repository_failure)?;
         candidates.retain(|it| !replaced.contains(it));
     }
-    if let [only] = candidates.as_slice() {
-        let target_us = args
-            .rebuild
-            .target
-            .time()?
-            .filter(|_| args.rebuild.incarnation.is_none());
-        let predecessor = match target_us {
-            Some(target_us) => predecessor_at(repository, only, target_us / 1_000).await,
-            None => Ok(None),
-        };
-        return Ok(predecessor
-            .map_err(repository_failure)?
-            .unwrap_or_else(|| only.clone()));
+    let [only] = candidates.as_slice() else {
+        return Err(no_unique_match(candidates.len(), &all));
+    };
+    if args.rebuild.incarnation.is_none()
+        && let Some(target_us) = target_us
+    {
+        let predecessor = predecessor_at(repository, only, target_us / 1_000).await;
+        if let Some(predecessor) = predecessor.map_err(repository_failure)? {
+            return Ok(predecessor);
+        }
     }
+    Ok(only.clone())
+}
+
+/// Applies `--from-cluster` and `--incarnation`. Except for a clone, the former defaults to `--cluster-name` if the
+/// repository has such a cluster.
+fn matching_options(all: &[IncarnationKey], args: &InitArgs) -> Vec<IncarnationKey> {
+    let rebuild = &args.rebuild;
+    let is_archived = |name: &str| all.iter().any(|it| it.cluster() == name);
+    let default_cluster = args
+        .cluster_name
+        .as_deref()
+        .filter(|name| !rebuild.clone && is_archived(name));
+    let cluster = rebuild.from_cluster.as_deref().or(default_cluster);
+    let incarnation = rebuild.incarnation.as_deref();
+    all.iter()
+        .filter(|it| cluster.is_none_or(|name| it.cluster() == name))
+        .filter(|it| incarnation.is_none_or(|id| it.incarnation() == id))
+        .cloned()
+        .collect()
+}
+
+/// The upper half of a system identifier is the second in which it was created.
+fn creation_second(key: &IncarnationKey) -> Option<i64> {
+    let system_id: u64 = key.incarnation().parse().ok()?;
+    Some((system_id >> 32).cast_signed())
+}
+
+fn no_unique_match(matches: usize, all: &[IncarnationKey]) -> Failure {
     let listed: Vec<String> = all.iter().map(IncarnationKey::to_string).collect();
-    Err(setup_error(
+    setup_error(
         format!(
-            "{} archives match the options; the repository has these (CLUSTER/INCARNATION): {}",
-            candidates.len(),
+            "{matches} archives match the options; the repository has these (CLUSTER/INCARNATION): {}",
             crate::output::text_or_dash(&listed.join(", "))
         ),
         "Choose one with --from-cluster and --incarnation.",
-    ))
+    )
 }

@@ -1,0 +1,223 @@
+//! Gives a cluster that replaces a lost one the repositories that its cluster record lists.
+
+use super::super::source::{Source, UNNAMED};
+use super::Configuration;
+use crate::commands::setup::repositories::{self, KEY_FIELDS, LOCATION_FIELDS};
+use crate::commands::setup::{absolute, private_file, shared};
+use crate::failure::Failure;
+use agent_core::cluster::{ClusterRecord, KnownRepository};
+use agent_core::shared_config::SharedConfig;
+use pg_formats::TimelineId;
+use redact::has_placeholder;
+use repository::{Repository, RepositoryConfig};
+use toml::Value;
+
+impl Configuration {
+    /// Configures the source repository under its former name, and the cluster's other repositories if they can be
+    /// opened. An unusable one would stop all archiving.
+    pub(super) async fn add_repositories(
+        &mut self,
+        source: &Source,
+        to_the_end: bool,
+    ) -> Result<(), Failure> {
+        let record = source.record().cloned().unwrap_or_default();
+        let mut others = recorded_entries(&record);
+        // A source that the cluster did not know is a copy, which takes the place of the first repository.
+        let position = others
+            .iter()
+            .position(|entry| recorded_id(&record, entry) == Some(source.opened.repository.id()));
+        let former = (!others.is_empty()).then(|| others.remove(position.unwrap_or(0)));
+        if former.is_none() && source.entry.get("retention").is_none() {
+            self.selection.omit(
+                "the repository's name and retention",
+                "they are not stored; no backup expires",
+            );
+        }
+        // The original of such a copy may still exist, and have more WAL.
+        if position.is_none()
+            && let Some(former) = &former
+            && let Some(original) = open_directory(former, source).await
+        {
+            self.compare(source, &original, to_the_end).await?;
+        }
+        let own = self.source_entry(source, former)?;
+        self.record_repository(&own, &source.opened.repository);
+        let mut usable = vec![own];
+        for entry in others {
+            match self.open_other(source, &record, &entry).await {
+                Ok(repository) => {
+                    self.compare(source, &repository, to_the_end).await?;
+                    self.record_repository(&entry, &repository);
+                    usable.push(entry);
+                }
+                Err(failure) => {
+                    let mut reason = failure.message();
+                    match open_directory(&entry, source).await {
+                        Some(repository) => self.compare(source, &repository, to_the_end).await?,
+                        None => reason += "; it was not checked for newer WAL",
+                    }
+                    self.selection
+                        .omit(format!("repository \"{}\"", name_of(&entry)), reason);
+                }
+            }
+        }
+        self.file.set(repositories::KEY, usable.into());
+        let former_ids = source
+            .owner
+            .iter()
+            .chain(source.record().map(|record| &record.cluster_id));
+        self.selection.initial.former_cluster_ids = former_ids.cloned().collect();
+        Ok(())
+    }
+
+    /// Fails if a restore `to_the_end` would miss WAL that `other` has, and takes over its revocations.
+    async fn compare(
+        &mut self,
+        source: &Source,
+        other: &Repository,
+        to_the_end: bool,
+    ) -> Result<(), Failure> {
+        let (incarnation, name) = (&source.opened.incarnation_key, other.name());
+        let read = tokio::try_join!(
+            repository::inventory(other, incarnation),
+            repository::latest_record(other, incarnation)
+        );
+        let (archived, record) = match read {
+            Ok((archived, latest)) => (archived, latest.record.unwrap_or_default()),
+            Err(error) => {
+                self.selection.omit(
+                    format!("any newer WAL in repository \"{name}\""),
+                    error.to_string(),
+                );
+                return Ok(());
+            }
+        };
+        if to_the_end && archived.written_ms.keys().max().copied() > source.last_segment {
+            return Err(Failure::Refused {
+                id: "repository-ahead".to_owned(),
+                message: format!("the cluster's repository \"{name}\" has newer WAL than the specified one"),
+                hint: "Restore from that repository. To lose those commits, specify a recovery target."
+                    .to_owned(),
+            });
+        }
+        let timelines = archived.histories.keys().chain([&record.timeline]);
+        self.highest_timeline = timelines.copied().fold(self.highest_timeline, TimelineId::max);
+        self.selection
+            .initial
+            .state
+            .credentials
+            .merge(&record.state.credentials);
+        if source
+            .record()
+            .is_some_and(|own| own.sequence < record.sequence && own.state.settings != record.state.settings)
+        {
+            self.selection.omit(
+                "the latest changes of the settings",
+                format!("only repository \"{name}\" has them"),
+            );
+        }
+        Ok(())
+    }
+
+    /// Installs the files that `entry` names, and opens its repository.
+    async fn open_other(
+        &mut self,
+        source: &Source,
+        record: &ClusterRecord,
+        entry: &Value,
+    ) -> Result<Repository, Failure> {
+        let is_usable = source.latest.is_authenticated && !has_placeholder(&entry.to_string());
+        let mut only_entry = match record.config.get(repositories::KEY) {
+            Some(stored) if is_usable => stored.clone(),
+            _ => {
+                return Err(Failure::local(
+                    "its secrets or its authenticity require an encrypted repository",
+                ));
+            }
+        };
+        only_entry.value = serde_json::json!([entry]);
+        let shared_keys = SharedConfig::from([(repositories::KEY.to_owned(), only_entry)]);
+        let mut trial = self.file.clone();
+        let new_files = shared::apply(&mut trial, &shared_keys, &self.options)?;
+        let config = trial
+            .repositories()?
+            .pop()
+            .ok_or_else(|| Failure::local("its entry is invalid"))?;
+        let repository = Repository::open(&config)
+            .await
+            .map_err(|error| Failure::local(error.to_string()))?;
+        if !recorded_id(record, entry).is_some_and(|id| repository.is_or_replaces(id)) {
+            return Err(Failure::local("its location holds another repository"));
+        }
+        self.new_files.extend(new_files);
+        Ok(repository)
+    }
+
+    /// Combines the given location and key with the `former` name, compression and retention. The key file is copied
+    /// next to `node.toml`, because the given one may be temporary.
+    fn source_entry(&mut self, source: &Source, former: Option<Value>) -> Result<Value, Failure> {
+        let mut entry = source.entry.as_table().cloned().unwrap_or_default();
+        let mut former = former
+            .as_ref()
+            .and_then(Value::as_table)
+            .cloned()
+            .unwrap_or_default();
+        former.retain(|field, _| !LOCATION_FIELDS.contains(&field) && !KEY_FIELDS.contains(&field));
+        if name_of(&source.entry) == UNNAMED {
+            entry.insert("name".to_owned(), "main".into());
+        }
+        entry.extend(former);
+        let copy = absolute(&self.file.path().with_file_name("repository.key"))?;
+        if let Some(given) = &source.opened.config.key_file
+            && given.parent() != copy.parent()
+        {
+            let key = limits::read_to_string(given).map_err(|error| {
+                Failure::local(format!("could not read file \"{}\": {error}", given.display()))
+            })?;
+            if limits::read_to_string(&copy).ok().as_ref() != Some(&key) {
+                self.new_files.push(private_file(&copy, &key, 0o600)?);
+            }
+            entry.insert("key_file".to_owned(), copy.display().to_string().into());
+        }
+        Ok(entry.into())
+    }
+
+    fn record_repository(&mut self, entry: &Value, repository: &Repository) {
+        let known = KnownRepository {
+            stored_secret: None,
+            id: repository.id().to_owned(),
+            encrypted: repository.has_key(),
+            latest_record: None,
+        };
+        self.selection
+            .initial
+            .state
+            .repositories
+            .insert(name_of(entry).to_owned(), known);
+    }
+}
+
+fn recorded_entries(record: &ClusterRecord) -> Vec<Value> {
+    let stored = record.config.get(repositories::KEY);
+    let entries = stored.and_then(|it| it.value.as_array()).into_iter().flatten();
+    entries.filter_map(|entry| Value::try_from(entry).ok()).collect()
+}
+
+/// Returns the ID of the repository that the cluster knew under the name of `entry`.
+fn recorded_id<'a>(record: &'a ClusterRecord, entry: &Value) -> Option<&'a str> {
+    Some(record.state.repositories.get(name_of(entry))?.id.as_str())
+}
+
+/// Opens the directory of `entry` for reading, with the source's key. It uses nothing else of the entry, which may be
+/// forged.
+async fn open_directory(entry: &Value, source: &Source) -> Option<Repository> {
+    let config = RepositoryConfig {
+        key_file: source.opened.config.key_file.clone(),
+        ..RepositoryConfig::directory(name_of(entry), entry.get("path")?.as_str()?)
+    };
+    Repository::open(&config).await.ok()
+}
+
+fn name_of(entry: &Value) -> &str {
+    entry.get("name").and_then(Value::as_str).unwrap_or_default()
+}
