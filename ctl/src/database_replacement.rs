@@ -54,19 +54,74 @@ const OBJECTS: &str = "SELECT DISTINCT o::text FROM pg_depend, pg_identify_objec
 /// `pg_restore` applies those only to a database that it creates. The SQL expression `database` is the name in the
 /// statements.
 pub fn properties(condition: &str, database: &str) -> String {
-    format!(
-        "SELECT format('ALTER %s SET %s = %s', \
-           CASE setrole WHEN 0 THEN '' ELSE format('ROLE %s IN ', setrole::regrole) END || format('DATABASE %I', {database}), \
-           name, CASE WHEN name !~ '^(search_path|temp_tablespaces|.*_libraries)$' THEN quote_literal(value) \
-             WHEN value IN ('', '\"\"') THEN quote_literal('') ELSE value END) \
+    let role = "CASE setrole WHEN 0 THEN '' ELSE format('ROLE %s IN ', setrole::regrole) END";
+    // The elements of a list are stored with their quotes.
+    let value = "CASE WHEN name !~ '^(search_path|temp_tablespaces|.*_libraries)$' THEN quote_literal(value) \
+        WHEN value IN ('', '\"\"') THEN quote_literal('') ELSE value END";
+    let settings = format!(
+        "SELECT format('ALTER %s SET %s = %s', {role} || format('DATABASE %I', {database}), name, {value}) \
          FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting, \
-           split_part(setting, '=', 1) name, substr(setting, length(name) + 2) value WHERE {condition} \
-         UNION ALL SELECT format('REVOKE ALL ON DATABASE %I FROM PUBLIC', {database}) \
-         FROM pg_database d WHERE {condition} AND datacl IS NOT NULL \
-         UNION ALL SELECT format('GRANT %s ON DATABASE %I TO %s%s', privilege_type, {database}, \
+           split_part(setting, '=', 1) name, substr(setting, length(name) + 2) value WHERE {condition}"
+    );
+    let revoke_defaults = format!(
+        "SELECT format('REVOKE ALL ON DATABASE %I FROM PUBLIC', {database}) \
+         FROM pg_database d WHERE {condition} AND datacl IS NOT NULL"
+    );
+    let grants = format!(
+        "SELECT format('GRANT %s ON DATABASE %I TO %s%s', privilege_type, {database}, \
            CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, \
            CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) \
          FROM pg_database d, aclexplode(datacl) WHERE {condition} AND grantee <> datdba"
+    );
+    format!("{settings} UNION ALL {revoke_defaults} UNION ALL {grants}")
+}
+
+/// Returns the `psql` script that creates the empty database `new_name`, modeled on the database `old_oid`.
+fn create_script(old_oid: u32, new_name: &str) -> String {
+    // `j` is the row of `pg_database` as JSON, because its columns differ between versions.
+    let locale_provider = "CASE j ->> 'datlocprovider' \
+        WHEN 'c' THEN ' LOCALE_PROVIDER libc' \
+        WHEN 'i' THEN ' LOCALE_PROVIDER icu ICU_LOCALE ' \
+          || quote_literal(coalesce(j ->> 'datlocale', j ->> 'daticulocale')) \
+        WHEN 'b' THEN ' LOCALE_PROVIDER builtin BUILTIN_LOCALE ' || quote_literal(j ->> 'datlocale') \
+        ELSE '' END";
+    let icu_rules = "coalesce(' ICU_RULES ' || quote_literal(j ->> 'daticurules'), '')";
+    let tablespace = "coalesce(' TABLESPACE ' || quote_ident(nullif(spcname, 'pg_default')), '')";
+    format!(
+        "DROP DATABASE IF EXISTS {new_name}; \
+         SELECT format('CREATE DATABASE {new_name} TEMPLATE template0 OWNER %s ENCODING %s LC_COLLATE %L LC_CTYPE %L', \
+           datdba::regrole, encoding, datcollate, datctype) || {locale_provider} || {icu_rules} || {tablespace}, \
+           CASE WHEN datacl IS NOT NULL THEN 'REVOKE ALL ON DATABASE {new_name} FROM PUBLIC' END \
+         FROM pg_database d JOIN pg_tablespace t ON t.oid = dattablespace, to_jsonb(d) j \
+         WHERE d.oid = {old_oid} \\gexec"
+    )
+}
+
+/// Returns the statement that renames the database `oid` to `aside`, and gives its name and properties to `new`.
+fn exchange_statement(oid: u32, new: &str, aside: &str) -> String {
+    let old_properties = properties(&format!("d.oid = {oid}"), "datname");
+    // A client can connect between the termination and the lock that the renaming takes.
+    let rename_old_with_retries = format!(
+        "FOR attempt IN 1..5 LOOP BEGIN \
+           PERFORM pg_stat_clear_snapshot(); \
+           PERFORM pg_terminate_backend(pid) FROM pg_stat_activity WHERE datid = {oid} AND usesysid IS NOT NULL; \
+           EXECUTE format('ALTER DATABASE %I RENAME TO {aside}', old.datname); \
+           EXIT; \
+         EXCEPTION WHEN object_in_use THEN \
+           IF attempt = 5 THEN RAISE; END IF; \
+         END; END LOOP;"
+    );
+    format!(
+        "DO $do$ DECLARE old record; statement text; statements text[] := ARRAY({old_properties}); \
+         BEGIN \
+           SELECT *, shobj_description(oid, 'pg_database') AS comment INTO STRICT old \
+             FROM pg_database WHERE oid = {oid}; \
+           {rename_old_with_retries} \
+           EXECUTE format('ALTER DATABASE {new} RENAME TO %I', old.datname); \
+           EXECUTE format('ALTER DATABASE %I CONNECTION LIMIT %s', old.datname, old.datconnlimit); \
+           EXECUTE format('COMMENT ON DATABASE %I IS %L', old.datname, old.comment); \
+           FOREACH statement IN ARRAY statements LOOP EXECUTE statement; END LOOP; \
+         END $do$;"
     )
 }
 
@@ -99,20 +154,8 @@ impl Replacement {
         }
         // An interrupted attempt has left the same name.
         let new_name = format!("pgctl_restore_{old_oid}");
-        let create = format!(
-            "DROP DATABASE IF EXISTS {new_name}; \
-             SELECT format('CREATE DATABASE {new_name} TEMPLATE template0 OWNER %s ENCODING %s LC_COLLATE %L LC_CTYPE %L', \
-               datdba::regrole, encoding, datcollate, datctype) \
-               || CASE j ->> 'datlocprovider' WHEN 'c' THEN ' LOCALE_PROVIDER libc' \
-                  WHEN 'i' THEN ' LOCALE_PROVIDER icu ICU_LOCALE ' || quote_literal(coalesce(j ->> 'datlocale', j ->> 'daticulocale')) \
-                  WHEN 'b' THEN ' LOCALE_PROVIDER builtin BUILTIN_LOCALE ' || quote_literal(j ->> 'datlocale') ELSE '' END \
-               || coalesce(' ICU_RULES ' || quote_literal(j ->> 'daticurules'), '') \
-               || coalesce(' TABLESPACE ' || quote_ident(nullif(spcname, 'pg_default')), ''), \
-               CASE WHEN datacl IS NOT NULL THEN 'REVOKE ALL ON DATABASE {new_name} FROM PUBLIC' END \
-             FROM pg_database d JOIN pg_tablespace t ON t.oid = dattablespace, to_jsonb(d) j WHERE d.oid = {old_oid} \\gexec"
-        );
         let maintenance = old.in_database("postgres");
-        if maintenance.lines(&create).is_err() {
+        if maintenance.lines(&create_script(old_oid, &new_name)).is_err() {
             return in_place("no other database could be created");
         }
         let replacement = Replacement {
@@ -133,30 +176,9 @@ impl Replacement {
     /// Terminates the sessions of the old database, and gives the new one its name and properties. Drops the old one,
     /// unless it has objects that the new one lacks.
     pub fn finish(self) -> Result<(), Failure> {
-        let restored = BTreeSet::from_iter(self.new.utf8_lines(OBJECTS)?);
-        let other_object = self
-            .old
-            .utf8_lines(OBJECTS)?
-            .into_iter()
-            .find(|it| !restored.contains(it));
-        let (oid, new) = (self.old_oid, &self.new_name);
-        let aside = format!("pgctl_replaced_{oid}");
-        // A client can connect between the termination and the lock that the renaming takes.
-        let exchange = format!(
-            "DO $do$ DECLARE old record; statement text; statements text[] := ARRAY({}); BEGIN \
-               SELECT *, shobj_description(oid, 'pg_database') AS comment INTO STRICT old FROM pg_database WHERE oid = {oid}; \
-               FOR attempt IN 1..5 LOOP BEGIN \
-                 PERFORM pg_stat_clear_snapshot(); \
-                 PERFORM pg_terminate_backend(pid) FROM pg_stat_activity WHERE datid = {oid} AND usesysid IS NOT NULL; \
-                 EXECUTE format('ALTER DATABASE %I RENAME TO {aside}', old.datname); EXIT; \
-               EXCEPTION WHEN object_in_use THEN IF attempt = 5 THEN RAISE; END IF; END; END LOOP; \
-               EXECUTE format('ALTER DATABASE {new} RENAME TO %I', old.datname); \
-               EXECUTE format('ALTER DATABASE %I CONNECTION LIMIT %s', old.datname, old.datconnlimit); \
-               EXECUTE format('COMMENT ON DATABASE %I IS %L', old.datname, old.comment); \
-               FOREACH statement IN ARRAY statements LOOP EXECUTE statement; END LOOP; \
-             END $do$;",
-            properties(&format!("d.oid = {oid}"), "datname")
-        );
+        let unrestored_object = self.first_unrestored_object()?;
+        let aside = format!("pgctl_replaced_{}", self.old_oid);
+        let exchange = exchange_statement(self.old_oid, &self.new_name, &aside);
         self.maintenance
             .lines(&exchange)
             .map_err(|failure| Failure::Refused {
@@ -164,22 +186,27 @@ impl Replacement {
                 message: format!("could not exchange the databases: {}", failure.message()),
                 hint: format!("The database was not changed, unless a database \"{aside}\" exists now."),
             })?;
-        let kept = match other_object {
-            Some(object) => Some(format!(
+        let why = if let Some(object) = unrestored_object {
+            format!(
                 "the source lacks some of its objects, such as {}",
                 escape_control(&object)
-            )),
-            None => self
-                .drop_database(&aside)
-                .err()
-                .map(|_| "it could not be dropped".to_owned()),
+            )
+        } else if self.drop_database(&aside).is_err() {
+            "it could not be dropped".to_owned()
+        } else {
+            return Ok(());
         };
-        if let Some(why) = kept {
-            eprintln!(
-                "warning: the old database is kept, because {why}. To remove it, run: DROP DATABASE {aside}"
-            );
-        }
+        eprintln!(
+            "warning: the old database is kept, because {why}. To remove it, run: DROP DATABASE {aside}"
+        );
         Ok(())
+    }
+
+    /// Returns an object that only the old database has.
+    fn first_unrestored_object(&self) -> Result<Option<String>, Failure> {
+        let restored = BTreeSet::from_iter(self.new.utf8_lines(OBJECTS)?);
+        let existing = self.old.utf8_lines(OBJECTS)?;
+        Ok(existing.into_iter().find(|it| !restored.contains(it)))
     }
 
     fn drop_database(&self, name: &str) -> Result<Vec<String>, Failure> {

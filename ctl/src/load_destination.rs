@@ -57,6 +57,19 @@ struct Server {
     tables: u64,
 }
 
+impl Server {
+    fn query(psql: &Psql) -> Result<Server, Failure> {
+        let server = psql.rows::<Server>(SERVER).map_err(|failure| Failure::Refused {
+            id: "local".to_owned(),
+            message: format!("could not connect to the destination: {}", failure.message()),
+            hint: "Nothing was changed. Check --connection, and create the database if it does not exist."
+                .to_owned(),
+        })?;
+        let server = server.into_iter().next();
+        server.ok_or_else(|| Failure::local("the destination did not describe itself"))
+    }
+}
+
 /// A relation of the destination that matches a pattern, or is a partition or child of one.
 #[derive(Deserialize)]
 struct Relation {
@@ -66,6 +79,19 @@ struct Relation {
     is_partition: bool,
     /// Why it cannot be dropped.
     obstacle: Option<String>,
+}
+
+impl Relation {
+    fn describe(&self) -> String {
+        let name = &self.name;
+        if self.is_named {
+            name.clone()
+        } else if self.is_partition {
+            format!("{name}, if the source has it; otherwise it is dropped with its parent")
+        } else {
+            format!("{name}, if the source has it")
+        }
+    }
 }
 
 /// A destination that has passed the checks.
@@ -86,16 +112,20 @@ pub enum Kinship {
 impl Load<'_> {
     /// Fails if the load is certain to fail, or if the user may not have meant this destination.
     pub fn check(&self, psql: &Psql) -> Result<Destination, Failure> {
-        let server = psql.rows::<Server>(SERVER).map_err(|failure| Failure::Refused {
-            id: "local".to_owned(),
-            message: format!("could not connect to the destination: {}", failure.message()),
-            hint: "Nothing was changed. Check --connection, and create the database if it does not exist."
-                .to_owned(),
-        })?;
-        let server = server.into_iter().next();
-        let server = server.ok_or_else(|| Failure::local("the destination did not describe itself"))?;
+        let server = Server::query(psql)?;
         check_writable(&server)?;
-        // A replaced database would escape the upgrade's replication.
+        self.check_no_upgrade(&server)?;
+        let naming = Naming::of(&psql.connection, &server, |name| std::env::var(name).ok());
+        self.check_is_meant(&server, naming)?;
+        Ok(Destination {
+            preflight: self.describe(psql, &server)?,
+            kinship: self.kinship(psql, &server)?,
+            database: server.database,
+        })
+    }
+
+    /// A replaced database would escape the upgrade's replication.
+    fn check_no_upgrade(&self, server: &Server) -> Result<(), Failure> {
         if server.is_frozen && self.source_database().is_some() {
             return Err(Failure::Refused {
                 id: "upgrade-under-way".to_owned(),
@@ -106,9 +136,10 @@ impl Load<'_> {
                 hint: "Nothing was changed. End the upgrade first, or load into another server.".to_owned(),
             });
         }
-        let naming = Naming::of(&psql.connection, &server, |name| std::env::var(name).ok());
-        self.check_is_meant(&server, naming)?;
+        Ok(())
+    }
 
+    fn describe(&self, psql: &Psql, server: &Server) -> Result<Preflight, Failure> {
         let source = format!(
             "cluster {}, incarnation {}",
             self.source.cluster(),
@@ -118,35 +149,37 @@ impl Load<'_> {
         let preflight = Preflight::of(cluster)
             .server(&server.address)
             .database(&server.database);
-        let preflight = match &self.objects {
+        Ok(match &self.objects {
             Objects::Globals => preflight.change("load", format!("the roles and tablespaces of {source}")),
             Objects::Database(name) => {
                 let preflight = preflight.change("load", format!("database {name} of {source}"));
-                preflight.changes("replace", self.replaced_database(psql, &server)?)
+                preflight.changes("replace", self.replaced_database(psql, server)?)
             }
             Objects::Relations(name, patterns) => {
                 let names = Vec::from_iter(patterns.iter().map(Pattern::text)).join(", ");
                 let preflight = preflight.change("load", format!("{names} from database {name} of {source}"));
                 preflight.changes("replace", self.replaced_relations(psql, patterns)?)
             }
-        };
-        // A clone has its source's system identifier, and unrelated clusters can have the same name.
-        let is_same_cluster = server.cluster.as_deref() == Some(self.source.cluster())
-            && (!server.shows_system_id
-                || psql
-                    .lines("SELECT system_identifier FROM pg_control_system();")?
-                    .concat()
-                    == self.source.incarnation());
-        let kinship = match is_same_cluster {
-            true if self.source_database() == Some(&server.database) => Kinship::SameDatabase,
-            true => Kinship::SameCluster,
-            false => Kinship::OtherCluster,
-        };
-        Ok(Destination {
-            preflight,
-            database: server.database,
-            kinship,
         })
+    }
+
+    /// A clone has its source's system identifier, and unrelated clusters can have the same name, so both must match.
+    fn kinship(&self, psql: &Psql, server: &Server) -> Result<Kinship, Failure> {
+        if server.cluster.as_deref() != Some(self.source.cluster()) {
+            return Ok(Kinship::OtherCluster);
+        }
+        if server.shows_system_id {
+            let system_id = psql
+                .lines("SELECT system_identifier FROM pg_control_system();")?
+                .concat();
+            if system_id != self.source.incarnation() {
+                return Ok(Kinship::OtherCluster);
+            }
+        }
+        if self.source_database() == Some(server.database.as_str()) {
+            return Ok(Kinship::SameDatabase);
+        }
+        Ok(Kinship::SameCluster)
     }
 
     fn source_database(&self) -> Option<&str> {
@@ -168,9 +201,9 @@ impl Load<'_> {
             Origin::Environment => !self.clean,
             Origin::Default => false,
         };
-        if let Some(source) = self
-            .source_database()
-            .filter(|source| !is_named && *source != server.database)
+        if !is_named
+            && let Some(source) = self.source_database()
+            && source != server.database
         {
             let dbname = |name| pg_quote::conninfo_value(name);
             return Err(refused(
@@ -185,11 +218,11 @@ impl Load<'_> {
                 ),
             ));
         }
-        let other = server
-            .cluster
-            .as_ref()
-            .filter(|name| *name != self.source.cluster());
-        if let Some(cluster) = other.filter(|_| self.clean && !naming.names_server) {
+        if self.clean
+            && !naming.names_server
+            && let Some(cluster) = &server.cluster
+            && cluster != self.source.cluster()
+        {
             return Err(refused(
                 format!(
                     "cannot replace data in cluster \"{cluster}\" with that of cluster \"{}\": --connection names no server",
@@ -215,41 +248,39 @@ impl Load<'_> {
 
     fn replaced_relations(&self, psql: &Psql, patterns: &[Pattern]) -> Result<Vec<String>, Failure> {
         let existing: Vec<Relation> = psql.utf8_rows(&existing_relations(patterns))?;
-        for Relation { name, obstacle, .. } in existing.iter().filter(|relation| relation.is_named) {
-            let (message, hint) = match obstacle {
-                _ if !self.clean => (
-                    format!("{name} already exists in the destination"),
-                    "Nothing was changed. Replace it with --clean, or load into another database.",
-                ),
-                Some(why) => (
-                    format!("cannot replace {name}: {why}"),
-                    "Nothing was changed. Remove the cause, or load into another database.",
-                ),
-                None => continue,
-            };
-            return Err(Failure::Refused {
-                id: "local".to_owned(),
-                message,
-                hint: hint.to_owned(),
-            });
+        for relation in existing.iter().filter(|relation| relation.is_named) {
+            self.check_can_replace(relation)?;
         }
-        let replaced = if self.clean { existing.as_slice() } else { &[] };
-        let describe = |it: &Relation| match it.is_named {
-            true => it.name.clone(),
-            false if it.is_partition => format!(
-                "{}, if the source has it; otherwise it is dropped with its parent",
-                it.name
-            ),
-            false => format!("{}, if the source has it", it.name),
+        if !self.clean {
+            return Ok(Vec::new());
+        }
+        let mut lines = Vec::from_iter(existing.iter().take(LISTED_RELATIONS).map(Relation::describe));
+        if existing.len() > LISTED_RELATIONS {
+            lines.push(format!("up to {} more", existing.len() - LISTED_RELATIONS));
+        }
+        Ok(lines)
+    }
+
+    fn check_can_replace(&self, relation: &Relation) -> Result<(), Failure> {
+        let name = &relation.name;
+        let refused = |message, hint: &str| Failure::Refused {
+            id: "local".to_owned(),
+            message,
+            hint: hint.to_owned(),
         };
-        let more = replaced.len().saturating_sub(LISTED_RELATIONS);
-        let more = (more > 0).then(|| format!("up to {more} more"));
-        Ok(replaced
-            .iter()
-            .take(LISTED_RELATIONS)
-            .map(describe)
-            .chain(more)
-            .collect())
+        if !self.clean {
+            return Err(refused(
+                format!("{name} already exists in the destination"),
+                "Nothing was changed. Replace it with --clean, or load into another database.",
+            ));
+        }
+        if let Some(why) = &relation.obstacle {
+            return Err(refused(
+                format!("cannot replace {name}: {why}"),
+                "Nothing was changed. Remove the cause, or load into another database.",
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -322,26 +353,31 @@ fn service_names_database(given: &Options) -> bool {
         .any(|it| it.keyword.name == "dbname" && matches!(it.origin, conninfo::Origin::Service(_)))
 }
 
-/// Returns the query for each [`Relation`]. A view or a foreign key is no obstacle if it is replaced too.
+/// Returns the query for each [`Relation`].
 fn existing_relations(patterns: &[Pattern]) -> String {
     let patterns = Vec::from_iter(patterns.iter().map(Pattern::row)).join(", ");
+    let matches = format!(
+        "SELECT c.oid, is_exact FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+         JOIN (VALUES {patterns}) p (schema, name, is_exact) ON nspname ~ p.schema AND relname ~ p.name \
+         WHERE relkind IN ('r', 'p', 'v', 'm', 'f', 'S') AND nspname !~ '^(pg_|information_schema$)'"
+    );
+    let children = "SELECT inhrelid, is_named FROM matched JOIN pg_inherits ON inhparent = matched.oid";
+    let may_drop = "pg_has_role(relowner, 'USAGE') OR pg_has_role(nspowner, 'USAGE') OR relispartition";
+    let prepared_locks = "SELECT FROM pg_locks l JOIN pg_database d ON d.oid = l.database \
+        WHERE datname = current_database() AND relation = c.oid AND pid IS NULL AND mode <> 'SIReadLock'";
+    // A view or a foreign key is no obstacle if it is replaced too.
+    let first_dependent = "SELECT min(pg_describe_object(classid, objid, 0)) || ' depends on it' FROM pg_depend \
+        LEFT JOIN pg_rewrite r ON classid = 'pg_rewrite'::regclass AND r.oid = objid \
+        LEFT JOIN pg_constraint k ON classid = 'pg_constraint'::regclass AND k.oid = objid \
+        WHERE refclassid = 'pg_class'::regclass AND refobjid = c.oid AND deptype = 'n' \
+        AND coalesce(r.ev_class, k.conrelid) NOT IN (SELECT oid FROM matched)";
     format!(
-        "WITH RECURSIVE matched (oid, is_named) AS ( \
-           SELECT c.oid, is_exact FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
-           JOIN (VALUES {patterns}) p (schema, name, is_exact) ON nspname ~ p.schema AND relname ~ p.name \
-           WHERE relkind IN ('r', 'p', 'v', 'm', 'f', 'S') AND nspname !~ '^(pg_|information_schema$)' \
-           UNION SELECT inhrelid, is_named FROM matched JOIN pg_inherits ON inhparent = matched.oid) \
-         SELECT pg_describe_object('pg_class'::regclass, c.oid, 0) AS name, is_named, relispartition AS is_partition, CASE \
-           WHEN NOT (pg_has_role(relowner, 'USAGE') OR pg_has_role(nspowner, 'USAGE') OR relispartition) \
-             THEN 'the role does not own it' \
-           WHEN EXISTS (SELECT FROM pg_locks l JOIN pg_database d ON d.oid = l.database \
-               WHERE datname = current_database() AND relation = c.oid AND pid IS NULL AND mode <> 'SIReadLock') \
-             THEN 'a prepared transaction has locked it' \
-           ELSE (SELECT min(pg_describe_object(classid, objid, 0)) || ' depends on it' FROM pg_depend \
-             LEFT JOIN pg_rewrite r ON classid = 'pg_rewrite'::regclass AND r.oid = objid \
-             LEFT JOIN pg_constraint k ON classid = 'pg_constraint'::regclass AND k.oid = objid \
-             WHERE refclassid = 'pg_class'::regclass AND refobjid = c.oid AND deptype = 'n' \
-               AND coalesce(r.ev_class, k.conrelid) NOT IN (SELECT oid FROM matched)) END AS obstacle \
+        "WITH RECURSIVE matched (oid, is_named) AS ( {matches} UNION {children}) \
+         SELECT pg_describe_object('pg_class'::regclass, c.oid, 0) AS name, is_named, \
+           relispartition AS is_partition, \
+           CASE WHEN NOT ({may_drop}) THEN 'the role does not own it' \
+             WHEN EXISTS ({prepared_locks}) THEN 'a prepared transaction has locked it' \
+             ELSE ({first_dependent}) END AS obstacle \
          FROM (SELECT oid, bool_or(is_named) AS is_named FROM matched GROUP BY oid) m \
          JOIN pg_class c ON c.oid = m.oid JOIN pg_namespace n ON n.oid = relnamespace ORDER BY 1"
     )

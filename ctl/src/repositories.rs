@@ -124,13 +124,7 @@ impl Repositories {
     /// Fails if the file cannot be read or has no matching repository.
     pub fn read(&self) -> Result<(RepositoryConfig, Option<String>), Failure> {
         let (chosen, cluster) = self.read_each()?;
-        let first = chosen.into_iter().next();
-        let first = first.ok_or_else(|| {
-            Failure::usage(format!(
-                "file \"{}\" has no [[archive.repositories]]",
-                self.config.display()
-            ))
-        })?;
+        let first = chosen.into_iter().next().ok_or_else(|| self.no_repositories())?;
         Ok((first, cluster))
     }
 
@@ -185,17 +179,18 @@ impl Repositories {
             opened.push(self.open_one(config, cluster.clone()).await?);
         }
         if opened.is_empty() {
-            let message = format!(
-                "file \"{}\" has no [[archive.repositories]]",
-                self.config.display()
-            );
-            return Err(Failure::usage(message));
+            return Err(self.no_repositories());
         }
         Ok(opened)
     }
 
-    /// Opens the repository and selects one incarnation of `cluster`: the one given with `--incarnation`, or else the
-    /// one with this node's system identifier, or else the only one that no other has replaced.
+    fn no_repositories(&self) -> Failure {
+        Failure::usage(format!(
+            "file \"{}\" has no [[archive.repositories]]",
+            self.config.display()
+        ))
+    }
+
     async fn open_one(
         &self,
         config: RepositoryConfig,
@@ -208,47 +203,7 @@ impl Repositories {
                 self.config.display()
             ))
         })?;
-        let mut incarnations = repository
-            .incarnations(&cluster)
-            .await
-            .map_err(repository_failure)?;
-        // After a major upgrade, the cluster has one incarnation per version. Default to this node's.
-        let own_id = self.system_id.clone().or(self.own_cluster()?.1);
-        let own_id = own_id.filter(|id| {
-            incarnations
-                .iter()
-                .any(|incarnation_key| incarnation_key.incarnation() == id)
-        });
-        if self.incarnation.is_none() && incarnations.len() > 1 {
-            for candidate in incarnations.clone() {
-                // If the records are unreadable, all candidates remain, and the operator has to choose.
-                let replaced = predecessors(&repository, &candidate).await.unwrap_or_default();
-                incarnations
-                    .retain(|it| !replaced.contains(it) || own_id.as_deref() == Some(it.incarnation()));
-            }
-        }
-        if let (None, Some(own_id)) = (&self.incarnation, &own_id) {
-            warn_about_newer(own_id, &incarnations);
-        }
-        let incarnation_key = match (
-            self.incarnation.as_ref().or(own_id.as_ref()),
-            incarnations.as_slice(),
-        ) {
-            (Some(id), incarnations) => incarnations
-                .iter()
-                .find(|incarnation_key| incarnation_key.incarnation() == id)
-                .cloned(),
-            (None, [only]) => Some(only.clone()),
-            (None, []) => None,
-            (None, several) => {
-                let ids: Vec<&str> = several.iter().map(IncarnationKey::incarnation).collect();
-                return Err(Failure::usage(format!(
-                    "cluster \"{cluster}\" has several incarnations in this repository; choose one with \
-                     --incarnation: {}",
-                    ids.join(", ")
-                )));
-            }
-        };
+        let incarnation_key = self.choose_incarnation(&repository, &cluster).await?;
         let incarnation_key = incarnation_key.ok_or_else(|| {
             Failure::refused(
                 "nothing-archived",
@@ -264,6 +219,49 @@ impl Repositories {
             config,
         })
     }
+
+    /// Selects one incarnation of `cluster`: the one given with `--incarnation`, or else the one with this node's
+    /// system identifier, or else the only one that no other has replaced.
+    async fn choose_incarnation(
+        &self,
+        repository: &Repository,
+        cluster: &str,
+    ) -> Result<Option<IncarnationKey>, Failure> {
+        let mut incarnations = repository
+            .incarnations(cluster)
+            .await
+            .map_err(repository_failure)?;
+        let (_, id_of_data_dir) = self.own_cluster()?;
+        if let Some(id) = &self.incarnation {
+            return Ok(find_incarnation(&incarnations, id));
+        }
+        // After a major upgrade, the cluster has one incarnation per version. Default to this node's.
+        let own_id = self.system_id.clone().or(id_of_data_dir);
+        let own = own_id.and_then(|id| find_incarnation(&incarnations, &id));
+        if incarnations.len() > 1 {
+            for candidate in incarnations.clone() {
+                // If the records are unreadable, all candidates remain, and the operator has to choose.
+                let replaced = predecessors(repository, &candidate).await.unwrap_or_default();
+                incarnations.retain(|it| !replaced.contains(it));
+            }
+        }
+        if let Some(own) = own {
+            warn_about_newer(own.incarnation(), &incarnations);
+            return Ok(Some(own));
+        }
+        if incarnations.len() > 1 {
+            let ids: Vec<&str> = incarnations.iter().map(IncarnationKey::incarnation).collect();
+            return Err(Failure::usage(format!(
+                "cluster \"{cluster}\" has several incarnations in this repository; choose one with --incarnation: {}",
+                ids.join(", ")
+            )));
+        }
+        Ok(incarnations.pop())
+    }
+}
+
+fn find_incarnation(incarnations: &[IncarnationKey], id: &str) -> Option<IncarnationKey> {
+    incarnations.iter().find(|it| it.incarnation() == id).cloned()
 }
 
 /// Warns if a newer incarnation exists. Between the cutover and the finish of an upgrade, the node's data directory is

@@ -110,6 +110,12 @@ pub struct RecoveryOptions<'a> {
     pub lacks_certificate: bool,
 }
 
+impl RecoveryOptions<'_> {
+    fn is_changed(&self, name: &str) -> bool {
+        self.changed.iter().any(|it| it == name)
+    }
+}
+
 /// What was disabled in a recovered copy.
 pub struct Disabled {
     /// The subscriptions of a clone.
@@ -313,19 +319,10 @@ impl RestoredCopy {
     fn finish_configuration(&self, options: &RecoveryOptions<'_>) -> Result<(), Failure> {
         RecoverySetup::clean_up(self.data_dir()).map_err(failed("remove the recovery settings"))?;
         let uses_archive = |name: &str| ARCHIVE_PARAMETERS.contains(&name) || name == "recovery_end_command";
-        self.reset_alter_system(|name| {
-            options.changed.iter().any(|it| it == name) || options.is_clone && uses_archive(name)
-        })
-        .map_err(failed("write postgresql.auto.conf"))?;
+        self.reset_alter_system(|name| options.is_changed(name) || (options.is_clone && uses_archive(name)))
+            .map_err(failed("write postgresql.auto.conf"))?;
         if options.is_clone {
-            let settings = copy_settings(&BTreeMap::new()).into_iter();
-            let archiving = settings.filter(|it| it.activity == Activity::Archiving);
-            let lines = String::from_iter(
-                archiving.map(|it| format!("{} = {}\n", it.name, pg_quote::setting(&it.value))),
-            );
-            let text =
-                format!("\n# A clone must not use its source's archive.\n{lines}restore_command = ''\n");
-            append(&self.data_dir().join("postgresql.conf"), &text)
+            append(&self.data_dir().join("postgresql.conf"), &archiving_off_lines())
                 .map_err(failed("write postgresql.conf"))?;
         }
         Ok(())
@@ -343,25 +340,23 @@ impl RestoredCopy {
         own_lines.retain(|line| {
             Path::new(&line.file).starts_with(self.data_dir()) && !line.file.ends_with("/pgctl.conf")
         });
-        let is_missing =
-            |name: &str, value: &str| needs_external_path(name, value) && !Path::new(value).exists();
         // Only the last line for a parameter takes effect.
-        let effective: BTreeMap<_, _> = own_lines.iter().map(|line| (&line.name, &line.value)).collect();
+        let effective: BTreeMap<_, _> = own_lines.iter().map(|line| (&line.name, line)).collect();
         let lacks_certificate = lacks_certificate
             || effective
-                .iter()
-                .any(|(name, value)| is_missing(name, value) && selects_own_certificate(name, value));
+                .values()
+                .any(|line| line.names_missing_path() && line.selects_certificate());
         let mut disabled = Vec::new();
-        for FileSetting { name, value, file } in &own_lines {
-            let setting = (name.clone(), value.clone());
-            if is_missing(name, value) && effective[name] == value {
-                disabled.push(setting.clone());
-            } else if !(is_missing(name, value) || lacks_certificate && selects_own_certificate(name, value))
-            {
-                continue;
+        for line in &own_lines {
+            let setting = (line.name.clone(), line.value.clone());
+            let is_missing = line.names_missing_path();
+            if is_missing || (lacks_certificate && line.selects_certificate()) {
+                comment_out(Path::new(&line.file), |found| *found == setting)
+                    .map_err(failed("edit a configuration file"))?;
             }
-            comment_out(Path::new(file), |found| *found == setting)
-                .map_err(failed("edit a configuration file"))?;
+            if is_missing && effective[&line.name].value == line.value {
+                disabled.push(setting);
+            }
         }
         Ok(disabled)
     }
@@ -375,29 +370,37 @@ impl RestoredCopy {
 
     /// Returns the server's arguments. This is its first start, so it has its own configuration.
     fn prepare(&self, options: &RecoveryOptions<'_>) -> std::io::Result<Vec<String>> {
-        // PostgreSQL is promoted to the first timeline that has no history file.
-        for timeline in self.plan.timeline.0 + 1..=options.highest_timeline.0 {
-            let path = self.data_dir().join(format!("pg_wal/{timeline:08X}.history"));
-            os_account::write(path, TimelineHistory::PLACEHOLDER)?;
-        }
-        let parameters = options.parameters.iter().filter(|(name, value)| {
-            overrides_setting(name, value).is_none()
-                && !name.starts_with("archive_")
-                && !name.starts_with("recovery_")
-                && *name != "restore_command"
-        });
-        // The file also has the recovery settings, so the parameters that are excluded above are reset later.
-        self.reset_alter_system(|name| {
-            options.changed.iter().any(|it| it == name) && parameters.clone().any(|(it, _)| it == name)
-        })?;
-        let lines: Vec<String> = parameters
-            .map(|(name, value)| format!("{name} = {}\n", pg_quote::setting(value)))
-            .collect();
-        append(&self.data_dir().join("pgctl.conf"), &lines.concat())?;
+        self.reserve_timelines_up_to(options.highest_timeline)?;
+        self.write_parameters(options)?;
         // Only the server's account can reach the socket.
         let hba_file = self.work_dir.join("pg_hba.conf");
         os_account::write(&hba_file, "local all all trust\n")?;
+        self.server_arguments(&hba_file)
+    }
 
+    /// PostgreSQL is promoted to the first timeline that has no history file.
+    fn reserve_timelines_up_to(&self, highest: TimelineId) -> std::io::Result<()> {
+        for timeline in self.plan.timeline.0 + 1..=highest.0 {
+            let path = self.data_dir().join(format!("pg_wal/{timeline:08X}.history"));
+            os_account::write(path, TimelineHistory::PLACEHOLDER)?;
+        }
+        Ok(())
+    }
+
+    /// Writes those of the new cluster's parameters that can apply during recovery.
+    fn write_parameters(&self, options: &RecoveryOptions<'_>) -> std::io::Result<()> {
+        let mut parameters = options.parameters.clone();
+        parameters.retain(|name, value| can_apply_in_recovery(name, value));
+        // The file also has the recovery settings, so the parameters that are excluded above are reset later.
+        self.reset_alter_system(|name| options.is_changed(name) && parameters.contains_key(name))?;
+        let lines: Vec<String> = parameters
+            .iter()
+            .map(|(name, value)| setting_line(name, value))
+            .collect();
+        append(&self.data_dir().join("pgctl.conf"), &lines.concat())
+    }
+
+    fn server_arguments(&self, hba_file: &Path) -> std::io::Result<Vec<String>> {
         // The last value of a parameter applies.
         let isolation = pg_temp_server::isolation().into_iter();
         let mut arguments = Vec::from_iter(isolation.map(|(name, value)| format!("--{name}={value}")));
@@ -407,6 +410,25 @@ impl RestoredCopy {
         arguments.push(format!("--hba_file={}", hba_file.display()));
         Ok(arguments)
     }
+}
+
+fn can_apply_in_recovery(name: &str, value: &str) -> bool {
+    overrides_setting(name, value).is_none()
+        && !name.starts_with("archive_")
+        && !name.starts_with("recovery_")
+        && name != "restore_command"
+}
+
+fn setting_line(name: &str, value: &str) -> String {
+    format!("{name} = {}\n", pg_quote::setting(value))
+}
+
+/// Returns the end of a clone's `postgresql.conf`.
+fn archiving_off_lines() -> String {
+    let settings = copy_settings(&BTreeMap::new()).into_iter();
+    let archiving = settings.filter(|it| it.activity == Activity::Archiving);
+    let lines = String::from_iter(archiving.map(|it| setting_line(it.name, &it.value)));
+    format!("\n# A clone must not use its source's archive.\n{lines}restore_command = ''\n")
 }
 
 /// A WAL file's name begins with its timeline, in hexadecimal.
@@ -451,6 +473,14 @@ impl FileSetting {
             value: row.get("setting")?,
             file: row.get("sourcefile")?,
         })
+    }
+
+    fn names_missing_path(&self) -> bool {
+        needs_external_path(&self.name, &self.value) && !Path::new(&self.value).exists()
+    }
+
+    fn selects_certificate(&self) -> bool {
+        selects_own_certificate(&self.name, &self.value)
     }
 }
 

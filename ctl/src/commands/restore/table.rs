@@ -41,10 +41,35 @@ struct Extracted {
     report: Report,
 }
 
+impl Extracted {
+    fn print(&self, format: Format) -> Result<(), Failure> {
+        if format == Format::Json {
+            return output::json(self);
+        }
+        self.report.print_counts()?;
+        let Extracted { database, file, .. } = self;
+        if file.is_empty() {
+            output::line(format!("loaded the data recovered from database \"{database}\""))
+        } else {
+            output::line(format!("load the dump with: pg_restore -d DATABASE {file}"))
+        }
+    }
+}
+
 /// Where the extracted data goes.
 enum Sink<'a> {
     Database { psql: Psql, name: String, clean: bool },
     File(&'a Path, NewFile),
+}
+
+impl Sink<'_> {
+    /// Returns the path of the file, or an empty string.
+    fn file_name(&self) -> String {
+        match self {
+            Sink::Database { .. } => String::new(),
+            Sink::File(path, _) => path.display().to_string(),
+        }
+    }
 }
 
 /// An output that can take the data.
@@ -74,7 +99,7 @@ impl Replaced {
 
 pub(super) async fn run(globals: &Globals, request: &ExtractRequest) -> Result<(), Failure> {
     let format = globals.output;
-    let (database, tables) = selection(request)?;
+    let (database, tables) = database_and_tables(request)?;
     let environment = Environment::check(globals, request).await?;
     let CheckedOutput {
         sink,
@@ -98,29 +123,23 @@ pub(super) async fn run(globals: &Globals, request: &ExtractRequest) -> Result<(
 
     let temp_server = planned.start().await?;
     eprintln!("extracting data with pg_dump");
+    let file = sink.file_name();
     let extracted = Source::new(&temp_server, &database).and_then(|source| source.extract(&tables, sink));
-    let (file, report) = match extracted {
-        Ok(extracted) => extracted,
+    let report = match extracted {
+        Ok(report) => report,
         Err(failure) => {
             temp_server.keep();
             return Err(failure);
         }
     };
-    if format == Format::Json {
-        return output::json(&Extracted {
-            database,
-            tables,
-            file,
-            lacks,
-            report,
-        });
-    }
-    report.print_counts()?;
-    if file.is_empty() {
-        output::line(format!("loaded the data recovered from database \"{database}\""))
-    } else {
-        output::line(format!("load the dump with: pg_restore -d DATABASE {file}"))
-    }
+    let extracted = Extracted {
+        database,
+        tables,
+        file,
+        lacks,
+        report,
+    };
+    extracted.print(format)
 }
 
 /// Creates the output file, or checks the destination database, before anything is restored.
@@ -214,42 +233,54 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Extracts `tables`, or else the whole database. Returns the path of the written file, or an empty string.
-    fn extract(mut self, tables: &[String], mut sink: Sink<'_>) -> Result<(String, Report), Failure> {
-        if let Sink::Database { psql, .. } = &mut sink {
-            self.share_monetary_locale(psql)?;
-        }
-        let mut report = Report::default();
-        if tables.is_empty() {
-            output::warn_unlogged("the restore");
-            // The statements must not change the source, which may be live next to the destination.
-            let name = match &sink {
-                Sink::Database { name, .. } => pg_quote::literal(name),
-                Sink::File(..) => "datname".to_owned(),
-            };
-            let properties = database_replacement::properties("datname = current_database()", &name);
-            for statement in self.psql.lines(&properties)? {
-                let statement = redact::sql(&statement);
-                report.warn(format!(
-                    "a property of the database is not loaded; to restore it, run: {statement}"
-                ));
-            }
-        }
+    /// Extracts `tables`, or else the whole database.
+    fn extract(mut self, tables: &[String], sink: Sink<'_>) -> Result<Report, Failure> {
         match sink {
-            Sink::Database { psql, clean, .. } if tables.is_empty() => self.load_database(&psql, clean)?,
-            Sink::Database { psql, clean, .. } => report = self.load_tables(tables, &psql, clean)?,
-            Sink::File(path, file) => {
-                if tables.is_empty() {
-                    let mut command = self.custom_format_dump_command(&[]);
-                    succeeded("pg_dump", command.stdout(file.output()?).status())?;
-                } else {
-                    report = self.dump_tables(tables, path, &file)?;
+            Sink::Database {
+                mut psql,
+                name,
+                clean,
+            } => {
+                self.share_monetary_locale(&mut psql)?;
+                if !tables.is_empty() {
+                    return self.load_tables(tables, &psql, clean);
                 }
+                // The statements must not change the source, which may be live next to the destination.
+                let report = self.warn_of_database_omissions(&pg_quote::literal(&name))?;
+                self.load_database(&psql, clean)?;
+                Ok(report)
+            }
+            Sink::File(path, file) => {
+                let report = match tables.is_empty() {
+                    true => self.dump_database(&file)?,
+                    false => self.dump_tables(tables, path, &file)?,
+                };
                 file.finish()?;
-                return Ok((path.display().to_string(), report));
+                Ok(report)
             }
         }
-        Ok((String::new(), report))
+    }
+
+    /// Warns about what the dump of a whole database lacks. The SQL expression `name_sql` is the database's name in the
+    /// suggested statements.
+    fn warn_of_database_omissions(&self, name_sql: &str) -> Result<Report, Failure> {
+        output::warn_unlogged("the restore");
+        let mut report = Report::default();
+        let properties = database_replacement::properties("datname = current_database()", name_sql);
+        for statement in self.psql.lines(&properties)? {
+            let statement = redact::sql(&statement);
+            report.warn(format!(
+                "a property of the database is not loaded; to restore it, run: {statement}"
+            ));
+        }
+        Ok(report)
+    }
+
+    fn dump_database(&self, file: &NewFile) -> Result<Report, Failure> {
+        let report = self.warn_of_database_omissions("datname")?;
+        let mut command = self.custom_format_dump_command(&[]);
+        succeeded("pg_dump", command.stdout(file.output()?).status())?;
+        Ok(report)
     }
 
     /// Makes both sides use the same format for `money`: the source's if the destination has it.
@@ -355,7 +386,7 @@ impl<'a> Source<'a> {
 
     /// Loads the whole database into `target`, completely or not at all. With `clean`, it replaces that database.
     fn load_database(&self, target: &Psql, clean: bool) -> Result<(), Failure> {
-        let load = |pg_restore| load(self.custom_format_dump_command(&[]), pg_restore);
+        let load = |pg_restore| pipe_dump(self.custom_format_dump_command(&[]), pg_restore);
         if !clean {
             let mut pg_restore = target.client("pg_restore");
             pg_restore.arg("--single-transaction");
@@ -393,24 +424,20 @@ impl<'a> Source<'a> {
         let selection = self.select(&schema_dump, patterns)?;
         let mut command = self.custom_format_dump_command(&selection.relations());
         succeeded("pg_dump", command.stdout(file.output()?).status())?;
-        // Warn about everything that the dump lacks.
         let written = self.open(File::open(path))?;
+        let mut report = warn_of_missing_objects(&selection, &written);
+        self.check_row_counts(&schema_dump, &selection, &written, &mut report)?;
+        Ok(report)
+    }
 
-        let mut report = Report::default();
-        let keys: BTreeSet<_> = written.toc.entries.iter().map(Entry::key).collect();
-        for entry in selection.entries().filter(|entry| !keys.contains(&entry.key())) {
-            report.warn(format!("{} is not in the dump", entry.describe()));
-        }
-        for entry in selection.prerequisites() {
-            report.warn(format!(
-                "{} is not in the dump, and must exist where it is loaded",
-                entry.describe()
-            ));
-        }
-        for warning in selection.not_restored() {
-            report.warn(warning);
-        }
-        // Compare the number of rows of each table in the dump with that on the server.
+    /// Fails unless each table has as many rows in the `written` dump as on the server. Adds the counts to `report`.
+    fn check_row_counts(
+        &self,
+        schema_dump: &Archive,
+        selection: &Selection<'_>,
+        written: &Archive,
+        report: &mut Report,
+    ) -> Result<(), Failure> {
         let data = written
             .toc
             .entries
@@ -438,8 +465,26 @@ impl<'a> Source<'a> {
             }
         }
         report.set_counts(&server_row_counts);
-        Ok(report)
+        Ok(())
     }
+}
+
+fn warn_of_missing_objects(selection: &Selection<'_>, written: &Archive) -> Report {
+    let mut report = Report::default();
+    let keys: BTreeSet<_> = written.toc.entries.iter().map(Entry::key).collect();
+    for entry in selection.entries().filter(|entry| !keys.contains(&entry.key())) {
+        report.warn(format!("{} is not in the dump", entry.describe()));
+    }
+    for entry in selection.prerequisites() {
+        report.warn(format!(
+            "{} is not in the dump, and must exist where it is loaded",
+            entry.describe()
+        ));
+    }
+    for warning in selection.not_restored() {
+        report.warn(warning);
+    }
+    report
 }
 
 /// Returns the `pg_dump` option that matches exactly this relation: `--table="SCHEMA"."NAME"`, with any quotes in the
@@ -461,7 +506,7 @@ fn table_option(relation: &Entry) -> OsString {
 }
 
 /// Returns the database and its selected tables. An empty list selects the whole database.
-fn selection(request: &ExtractRequest) -> Result<(String, Vec<String>), Failure> {
+fn database_and_tables(request: &ExtractRequest) -> Result<(String, Vec<String>), Failure> {
     if let Some(database) = &request.database {
         return Ok((database.clone(), request.tables.clone()));
     }
@@ -516,8 +561,8 @@ fn split_database_name(table: &str) -> Option<(String, &str)> {
     }
 }
 
-/// Pipes the output of `dump` into `pg_restore`, which loads it into `target`.
-fn load(mut dump: Command, mut load: Command) -> Result<(), Failure> {
+/// Pipes the output of `dump` into `pg_restore`.
+fn pipe_dump(mut dump: Command, mut pg_restore: Command) -> Result<(), Failure> {
     let failed = |program: &'static str| {
         move |error: std::io::Error| Failure::local(format!("could not run {program}: {error}"))
     };
@@ -526,9 +571,9 @@ fn load(mut dump: Command, mut load: Command) -> Result<(), Failure> {
         .stdout
         .take()
         .ok_or_else(|| Failure::local("could not open a pipe from pg_dump"))?;
-    let loaded = load.arg("--exit-on-error").stdin(dump_output).status();
+    let loaded = pg_restore.arg("--exit-on-error").stdin(dump_output).status();
     // The command still holds the pipe open, which would block pg_dump after a failure of pg_restore.
-    drop(load);
+    drop(pg_restore);
     let dumped = dump_process.wait();
     // Report pg_restore's failure first, because its exit also makes pg_dump fail.
     succeeded("pg_restore", loaded).map_err(|failure| Failure::Refused {

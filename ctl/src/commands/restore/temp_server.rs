@@ -37,15 +37,7 @@ impl Environment {
         let sources = incarnation::open(&repositories, &request.target).await?;
         let postgres = repositories.postgres()?;
         let account = Account::resolve(request.os_user.as_deref(), postgres.os_user.as_deref())?;
-        // All backups of an incarnation have the same major version.
-        let mut backup = sources.first.backups().await.map(|mut all| all.pop());
-        for other in &sources.others {
-            if !matches!(backup, Ok(Some(_))) {
-                backup = other.backups().await.map(|mut all| all.pop());
-            }
-        }
-        let backup = backup?.ok_or_else(|| Failure::refused("no-plan", PlanError::NoBackup.to_string()))?;
-        let major = backup.server_version / 10_000;
+        let major = major_version_of_backups(&sources).await?;
         let given = request
             .bin_dir
             .as_ref()
@@ -74,6 +66,19 @@ impl Environment {
     pub(super) fn program(&self, name: &str) -> PathBuf {
         self.bin_dir.join(name)
     }
+}
+
+/// All backups of an incarnation have the same major version, so the first repository that has one decides.
+async fn major_version_of_backups(sources: &Sources) -> Result<u32, Failure> {
+    let mut backup = sources.first.backups().await.map(|mut all| all.pop());
+    for other in &sources.others {
+        if matches!(backup, Ok(Some(_))) {
+            break;
+        }
+        backup = other.backups().await.map(|mut all| all.pop());
+    }
+    let backup = backup?.ok_or_else(|| Failure::refused("no-plan", PlanError::NoBackup.to_string()))?;
+    Ok(backup.server_version / 10_000)
 }
 
 /// A restore into a temporary directory, which has changed nothing yet.

@@ -30,73 +30,81 @@ pub async fn run(
     path: &Path,
     is_background: bool,
 ) -> Result<(), Failure> {
-    let stop_recovery = |message: String| Failure::StopRecovery { message };
-    let name = match WalName::parse(name) {
-        Some(name) => name,
-        None => return Err(Failure::WalNotFound),
-    };
-    let text = limits::read(plan_file).map_err(|error| {
-        stop_recovery(format!(
-            "could not read restore plan \"{}\": {error}",
-            plan_file.display()
-        ))
-    })?;
-    let plan: RecoveryPlan = serde_json::from_slice(&text).map_err(|error| {
-        stop_recovery(format!(
-            "invalid restore plan \"{}\": {error}",
-            plan_file.display()
-        ))
-    })?;
+    let name = WalName::parse(name).ok_or(Failure::WalNotFound)?;
+    let plan = read_plan(plan_file)?;
     let data_dir = plan_file.parent().unwrap_or(Path::new("."));
-    // A server runs as the owner of its data directory. It could not use or remove what another account creates there.
-    let is_foreign = data_dir
-        .metadata()
-        .is_ok_and(|it| it.uid() != Uid::effective().as_raw());
-    if !is_foreign && !is_background {
+    if !belongs_to_other_account(data_dir) && !is_background {
         publisher_block::update_in_recovery(data_dir, matches!(name, WalName::Segment(_)))
             .map_err(|error| stop_recovery(format!("could not isolate the restored copy: {error}")))?;
     }
-    // A background process prefetches segments. Start it if recovery will need more of them, and ask it for this one.
     if let WalName::Segment(segment) = name {
         if is_background {
             return prefetch_process::serve(repositories, plan, data_dir).await;
         }
-        if !plan.next_segments(segment, 1).is_empty() {
+        let needs_more_segments = !plan.next_segments(segment, 1).is_empty();
+        if needs_more_segments {
             prefetch_process::ensure_started(data_dir);
         }
         if prefetch_process::request(segment, plan.segment_bytes, path, data_dir) {
             return Ok(());
         }
     }
-    // The file was not prefetched. Fetch it directly, and retry while the repository is unavailable.
     let reader = RecoveryReader::new(plan, data_dir, 0);
+    let file = fetch_with_retries(repositories, &reader, name).await?;
+    link_or_write(&file, path)
+        .map_err(|error| stop_recovery(format!("could not write file \"{}\": {error}", path.display())))
+}
+
+fn stop_recovery(message: String) -> Failure {
+    Failure::StopRecovery { message }
+}
+
+fn read_plan(plan_file: &Path) -> Result<RecoveryPlan, Failure> {
+    let shown = plan_file.display();
+    let text = limits::read(plan_file)
+        .map_err(|error| stop_recovery(format!("could not read restore plan \"{shown}\": {error}")))?;
+    serde_json::from_slice(&text)
+        .map_err(|error| stop_recovery(format!("invalid restore plan \"{shown}\": {error}")))
+}
+
+/// A server runs as the owner of its data directory. It could not use or remove what another account creates there.
+fn belongs_to_other_account(data_dir: &Path) -> bool {
+    data_dir
+        .metadata()
+        .is_ok_and(|it| it.uid() != Uid::effective().as_raw())
+}
+
+/// Reads a file from the repository, and retries while that is unavailable.
+async fn fetch_with_retries(
+    repositories: &Repositories,
+    reader: &RecoveryReader,
+    name: WalName,
+) -> Result<Arc<RecoveryFile>, Failure> {
     let begun = Instant::now();
     let mut retry_delay = FIRST_PAUSE;
     loop {
-        match fetch(repositories, &reader, name).await {
-            Ok(Some(file)) if file.link(path).is_some() => return Ok(()),
-            Ok(Some(file)) => {
-                let written = file
-                    .read()
-                    .and_then(|content| write_atomically(path, &mut &*content, content.len() as u64));
-                return written.map_err(|error| {
-                    stop_recovery(format!("could not write file \"{}\": {error}", path.display()))
-                });
-            }
-            Ok(None) => return Err(Failure::WalNotFound),
-            Err(error) if !error.is_retryable() || begun.elapsed() >= RETRY_TIMEOUT => {
-                return Err(stop_recovery(error.to_string()));
-            }
-            Err(error) => {
-                eprintln!(
-                    "pgctl: {error}; retrying in {}",
-                    units::HumanDuration(retry_delay)
-                )
-            }
+        let error = match fetch(repositories, reader, name).await {
+            Ok(file) => return file.ok_or(Failure::WalNotFound),
+            Err(error) => error,
+        };
+        if !error.is_retryable() || begun.elapsed() >= RETRY_TIMEOUT {
+            return Err(stop_recovery(error.to_string()));
         }
+        eprintln!(
+            "pgctl: {error}; retrying in {}",
+            units::HumanDuration(retry_delay)
+        );
         tokio::time::sleep(retry_delay).await;
         retry_delay = (retry_delay * 2).min(LONGEST_PAUSE);
     }
+}
+
+fn link_or_write(file: &RecoveryFile, path: &Path) -> io::Result<()> {
+    if file.link(path).is_some() {
+        return Ok(());
+    }
+    let content = file.read()?;
+    write_atomically(path, &mut &*content, content.len() as u64)
 }
 
 /// The reason why one attempt to fetch a file failed.

@@ -57,31 +57,33 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
         &["ALREADY STORED", "ARCHIVED", "QUARANTINED", "AT"],
         answers.iter().map(row),
     )?;
-    for status in &answers {
-        if status.archiving == Some(false) {
-            output::line(format!(
-                "{}: archiving is not in effect; run \"pgctl restart --pending\", or remove the archive settings made \
-                 with ALTER SYSTEM",
-                status.node
-            ))?;
-        }
-        for repository in status.repositories.iter().filter(|it| !it.trouble.is_empty()) {
-            // Most errors already begin with the repository's name.
-            let prefix = format!("repository \"{}\": ", repository.name);
-            let error = repository.trouble.trim_start_matches(prefix.as_str());
-            output::line(format!(
-                "{}: repository {}: {error}",
-                status.node, repository.name
-            ))?;
-        }
-        // The archiver's error is often that of a repository, which was just printed.
-        let is_repeated = status
-            .repositories
-            .iter()
-            .any(|it| !it.trouble.is_empty() && status.last_error.ends_with(&it.trouble));
-        if status.ready > 0 && !status.last_error.is_empty() && !is_repeated {
-            output::line(format!("{}: {}", status.node, status.last_error))?;
-        }
+    answers.iter().try_for_each(print_problems)
+}
+
+fn print_problems(status: &ArchiveStatus) -> Result<(), Failure> {
+    if status.archiving == Some(false) {
+        output::line(format!(
+            "{}: archiving is not in effect; run \"pgctl restart --pending\", or remove the archive settings made \
+             with ALTER SYSTEM",
+            status.node
+        ))?;
+    }
+    for repository in status.repositories.iter().filter(|it| !it.trouble.is_empty()) {
+        // Most errors already begin with the repository's name.
+        let prefix = format!("repository \"{}\": ", repository.name);
+        let error = repository.trouble.trim_start_matches(prefix.as_str());
+        output::line(format!(
+            "{}: repository {}: {error}",
+            status.node, repository.name
+        ))?;
+    }
+    // The archiver's error is often that of a repository, which was just printed.
+    let is_repeated = status
+        .repositories
+        .iter()
+        .any(|it| !it.trouble.is_empty() && status.last_error.ends_with(&it.trouble));
+    if status.ready > 0 && !status.last_error.is_empty() && !is_repeated {
+        output::line(format!("{}: {}", status.node, status.last_error))?;
     }
     Ok(())
 }
