@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use pg_quote::{identifier as quote_identifier, literal};
 use serde::Deserialize;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -101,109 +101,84 @@ impl RoleSpec {
         verifier: impl Fn(&PathBuf) -> Result<String, Failure>,
     ) -> Result<Vec<Rule>, Failure> {
         let mut rules = Vec::new();
-        // Create each database's groups, make each include the previous one, and let them connect.
         for database in self.databases.keys() {
-            let [read, write, migrate] = group_roles(database);
-            for group in [&read, &write, &migrate] {
-                rules.push(rule(
-                    role_exists_sql(group),
-                    format!("CREATE ROLE {} NOLOGIN", quote_identifier(group)),
-                ));
-            }
-            rules.push(membership_rule(&write, &read));
-            rules.push(membership_rule(&migrate, &write));
-            rules.push(rule(
-                format!(
-                    "SELECT has_database_privilege({}, {}, 'CONNECT')",
-                    literal(&read),
-                    literal(database)
-                ),
-                format!(
-                    "GRANT CONNECT ON DATABASE {} TO {}",
-                    quote_identifier(database),
-                    quote_identifier(&read)
-                ),
-            ));
+            rules.extend(group_rules(database));
         }
-        for (login, definition) in &self.logins {
-            self.login(login, definition, &mut rules);
-            if let Some(file) = &definition.password_file {
-                rules.push(Rule {
-                    check_sql: format!(
-                        "SELECT rolpassword IS NOT NULL FROM pg_authid WHERE rolname = {}",
-                        literal(login)
-                    ),
-                    statement: format!(
-                        "ALTER ROLE {} PASSWORD {}",
-                        quote_identifier(login),
-                        literal(&verifier(file)?)
-                    ),
-                    redacted: Some(format!(
-                        "ALTER ROLE {} PASSWORD (the first line of {})",
-                        quote_identifier(login),
-                        file.display()
-                    )),
-                });
+        for (name, login) in &self.logins {
+            rules.extend(login.attribute_rules(name));
+            rules.extend(self.access_rules(name, login));
+            if let Some(file) = &login.password_file {
+                rules.push(password_rule(name, file, &verifier(file)?));
             }
         }
         Ok(rules)
     }
 
-    /// Appends the rules for one login: its existence, attributes, limits and group memberships.
-    fn login(&self, login: &str, definition: &Login, rules: &mut Vec<Rule>) {
-        let role = quote_identifier(login);
-        let attribute_check_sql = |column: &str, value: &str| {
-            format!(
-                "SELECT {column} = {value} FROM pg_roles WHERE rolname = {}",
-                literal(login)
-            )
+    /// Returns the rules that give a login its access level in each of its databases.
+    fn access_rules(&self, name: &str, login: &Login) -> Vec<Rule> {
+        let databases: Vec<&String> = match login.databases.is_empty() {
+            true => self.databases.keys().collect(),
+            false => login.databases.iter().collect(),
         };
-        rules.push(rule(role_exists_sql(login), format!("CREATE ROLE {role} LOGIN")));
-        rules.push(rule(
-            attribute_check_sql("rolcanlogin", "true"),
-            format!("ALTER ROLE {role} LOGIN"),
-        ));
-        // Logins in the role file never need administrative attributes.
-        let no_privileges = "NOSUPERUSER NOCREATEROLE NOCREATEDB NOBYPASSRLS";
-        rules.push(rule(
-            attribute_check_sql(
-                "(rolsuper OR rolcreaterole OR rolcreatedb OR rolbypassrls)",
-                "false",
-            ),
-            format!("ALTER ROLE {role} {no_privileges}"),
-        ));
-        if let Some(until) = &definition.until {
-            let time = format!("{}::timestamptz", literal(until));
-            rules.push(rule(
-                attribute_check_sql("coalesce(rolvaliduntil, 'infinity')", &time),
-                format!("ALTER ROLE {role} VALID UNTIL {}", literal(until)),
-            ));
-        }
-        if let Some(connections) = definition.connections {
-            let connections = connections.to_string();
-            rules.push(rule(
-                attribute_check_sql("rolconnlimit", &connections),
-                format!("ALTER ROLE {role} CONNECTION LIMIT {connections}"),
-            ));
-        }
-        let all: Vec<&String> = self.databases.keys().collect();
-        let listed: Vec<&String> = definition.databases.iter().collect();
-        for database in if listed.is_empty() { all } else { listed } {
+        let mut rules = Vec::new();
+        for database in databases {
             let [read, write, migrate] = group_roles(database);
-            match definition.may {
-                AccessLevel::Read => rules.push(membership_rule(login, &read)),
-                AccessLevel::Write => rules.push(membership_rule(login, &write)),
+            match login.may {
+                AccessLevel::Read => rules.push(membership_rule(name, &read)),
+                AccessLevel::Write => rules.push(membership_rule(name, &write)),
                 AccessLevel::Migrate => {
-                    rules.push(membership_rule(login, &migrate));
-                    rules.push(set_role_rule(login, database, &migrate));
+                    rules.push(membership_rule(name, &migrate));
+                    rules.push(set_role_rule(name, database, &migrate));
                 }
-                // These predefined roles apply to every database.
-                AccessLevel::Monitor => rules.push(membership_rule(login, "pg_monitor")),
-                AccessLevel::Backup => rules.push(membership_rule(login, "pg_read_all_data")),
+                AccessLevel::Monitor => rules.push(membership_rule(name, "pg_monitor")),
+                AccessLevel::Backup => rules.push(membership_rule(name, "pg_read_all_data")),
             }
         }
-        // Remove the repeated rules for a predefined role.
+        // A predefined role applies to every database, so its rule is repeated.
         rules.dedup();
+        rules
+    }
+}
+
+impl Login {
+    /// Returns the rules for the login's existence, attributes and limits.
+    fn attribute_rules(&self, name: &str) -> Vec<Rule> {
+        let role = quote_identifier(name);
+        let attribute_rule = |column: &str, value: &str, clause: &str| {
+            rule(
+                format!(
+                    "SELECT {column} = {value} FROM pg_roles WHERE rolname = {}",
+                    literal(name)
+                ),
+                format!("ALTER ROLE {role} {clause}"),
+            )
+        };
+        let mut rules = vec![
+            rule(role_exists_sql(name), format!("CREATE ROLE {role} LOGIN")),
+            attribute_rule("rolcanlogin", "true", "LOGIN"),
+            // Logins in the role file never need administrative attributes.
+            attribute_rule(
+                "(rolsuper OR rolcreaterole OR rolcreatedb OR rolbypassrls)",
+                "false",
+                "NOSUPERUSER NOCREATEROLE NOCREATEDB NOBYPASSRLS",
+            ),
+        ];
+        if let Some(until) = &self.until {
+            let until = literal(until);
+            rules.push(attribute_rule(
+                "coalesce(rolvaliduntil, 'infinity')",
+                &format!("{until}::timestamptz"),
+                &format!("VALID UNTIL {until}"),
+            ));
+        }
+        if let Some(limit) = self.connections {
+            rules.push(attribute_rule(
+                "rolconnlimit",
+                &limit.to_string(),
+                &format!("CONNECTION LIMIT {limit}"),
+            ));
+        }
+        rules
     }
 }
 
@@ -211,68 +186,122 @@ impl Database {
     /// Returns the rules that apply within the database.
     pub fn rules(&self, database: &str) -> Vec<Rule> {
         let [read, write, migrate] = group_roles(database);
-        // Keep other users from creating objects in the schema `public`. Grantee 0 stands for PUBLIC.
-        let mut rules = vec![rule(
-            "SELECT NOT EXISTS (SELECT FROM pg_namespace, aclexplode(coalesce(nspacl, acldefault('n', nspowner))) AS given \
-             WHERE nspname = 'public' AND given.grantee = 0 AND given.privilege_type = 'CREATE')"
-                .to_owned(),
-            "REVOKE CREATE ON SCHEMA public FROM PUBLIC".to_owned(),
-        )];
+        let mut rules = vec![protect_public_schema_rule()];
         for schema in &self.schemas {
-            let (schema_identifier, schema_literal) = (quote_identifier(schema), literal(schema));
-            rules.push(rule(
-                format!("SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = {schema_literal})"),
-                format!(
-                    "CREATE SCHEMA {schema_identifier} AUTHORIZATION {}",
-                    quote_identifier(&migrate)
-                ),
-            ));
-            for (role, privilege) in [(&read, "USAGE"), (&migrate, "CREATE")] {
-                rules.push(rule(
-                    format!(
-                        "SELECT has_schema_privilege({}, {schema_literal}, '{privilege}')",
-                        literal(role)
-                    ),
-                    format!(
-                        "GRANT {privilege} ON SCHEMA {schema_identifier} TO {}",
-                        quote_identifier(role)
-                    ),
-                ));
-            }
-            // Grant privileges on existing and future objects. The letters are values of `pg_class.relkind`.
-            for (role, relkinds, privileges, object_type) in [
-                (&read, "'r', 'p', 'v', 'm', 'f'", &["SELECT"][..], "TABLES"),
-                (&write, "'r', 'p'", &["INSERT", "UPDATE", "DELETE"][..], "TABLES"),
-                (&read, "'S'", &["SELECT"][..], "SEQUENCES"),
-                (&write, "'S'", &["USAGE"][..], "SEQUENCES"),
+            rules.push(schema_exists_rule(schema, &migrate));
+            rules.push(schema_privilege_rule(schema, &read, "USAGE"));
+            rules.push(schema_privilege_rule(schema, &migrate, "CREATE"));
+            for (role, grant) in [
+                (&read, READ_TABLES),
+                (&write, WRITE_TABLES),
+                (&read, READ_SEQUENCES),
+                (&write, USE_SEQUENCES),
             ] {
-                let function = match object_type {
-                    "SEQUENCES" => "has_sequence_privilege",
-                    _ => "has_table_privilege",
-                };
-                let lacks_privilege = privileges
-                    .iter()
-                    .map(|privilege| format!("NOT {function}({}, c.oid, '{privilege}')", literal(role)));
-                let lacks_privilege: Vec<String> = lacks_privilege.collect();
-                let privileges = privileges.join(", ");
-                rules.push(rule(
-                    format!(
-                        "SELECT NOT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-                         WHERE n.nspname = {schema_literal} AND CASE WHEN c.relkind IN ({relkinds}) THEN {} ELSE false END)",
-                        lacks_privilege.join(" OR ")
-                    ),
-                    format!("GRANT {privileges} ON ALL {object_type} IN SCHEMA {schema_identifier} TO {}", quote_identifier(role)),
-                ));
-                rules.push(default_privileges_rule(
-                    &migrate,
-                    schema,
-                    role,
-                    &privileges,
-                    object_type,
-                ));
+                rules.push(grant.existing_objects_rule(schema, role));
+                rules.push(grant.future_objects_rule(schema, role, &migrate));
             }
         }
         rules
+    }
+}
+
+/// How SQL refers to one type of object.
+struct ObjectType {
+    keyword: &'static str,
+    privilege_function: &'static str,
+    /// The value of `pg_default_acl.defaclobjtype`.
+    default_acl_type: char,
+}
+
+const TABLES: ObjectType = ObjectType {
+    keyword: "TABLES",
+    privilege_function: "has_table_privilege",
+    default_acl_type: 'r',
+};
+const SEQUENCES: ObjectType = ObjectType {
+    keyword: "SEQUENCES",
+    privilege_function: "has_sequence_privilege",
+    default_acl_type: 'S',
+};
+
+/// Privileges on all objects of one type in a schema.
+struct Grant {
+    privileges: &'static [&'static str],
+    on: ObjectType,
+    /// The values of `pg_class.relkind` whose privileges are checked.
+    relkinds: &'static str,
+}
+
+const READ_TABLES: Grant = Grant {
+    privileges: &["SELECT"],
+    on: TABLES,
+    relkinds: "'r', 'p', 'v', 'm', 'f'",
+};
+const WRITE_TABLES: Grant = Grant {
+    privileges: &["INSERT", "UPDATE", "DELETE"],
+    on: TABLES,
+    relkinds: "'r', 'p'",
+};
+const READ_SEQUENCES: Grant = Grant {
+    privileges: &["SELECT"],
+    on: SEQUENCES,
+    relkinds: "'S'",
+};
+const USE_SEQUENCES: Grant = Grant {
+    privileges: &["USAGE"],
+    on: SEQUENCES,
+    relkinds: "'S'",
+};
+
+impl Grant {
+    fn existing_objects_rule(&self, schema: &str, role: &str) -> Rule {
+        let function = self.on.privilege_function;
+        let lacks_privilege: Vec<String> = self
+            .privileges
+            .iter()
+            .map(|privilege| format!("NOT {function}({}, c.oid, '{privilege}')", literal(role)))
+            .collect();
+        rule(
+            format!(
+                "SELECT NOT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+                 WHERE n.nspname = {} AND CASE WHEN c.relkind IN ({}) THEN {} ELSE false END)",
+                literal(schema),
+                self.relkinds,
+                lacks_privilege.join(" OR ")
+            ),
+            format!(
+                "GRANT {} ON ALL {} IN SCHEMA {} TO {}",
+                self.privileges.join(", "),
+                self.on.keyword,
+                quote_identifier(schema),
+                quote_identifier(role)
+            ),
+        )
+    }
+
+    fn future_objects_rule(&self, schema: &str, role: &str, creator: &str) -> Rule {
+        // The privileges are granted together, so the check tests only the first one.
+        let first_privilege = self.privileges[0];
+        rule(
+            format!(
+                "SELECT EXISTS (SELECT FROM pg_default_acl d JOIN pg_namespace n ON n.oid = d.defaclnamespace, \
+                 aclexplode(d.defaclacl) AS given \
+                 WHERE d.defaclrole = {}::regrole AND n.nspname = {} AND d.defaclobjtype = '{}' \
+                 AND given.grantee = {}::regrole AND given.privilege_type = '{first_privilege}')",
+                literal(&quote_identifier(creator)),
+                literal(schema),
+                self.on.default_acl_type,
+                literal(&quote_identifier(role))
+            ),
+            format!(
+                "ALTER DEFAULT PRIVILEGES FOR ROLE {} IN SCHEMA {} GRANT {} ON {} TO {}",
+                quote_identifier(creator),
+                quote_identifier(schema),
+                self.privileges.join(", "),
+                self.on.keyword,
+                quote_identifier(role)
+            ),
+        )
     }
 }
 
@@ -281,10 +310,100 @@ fn group_roles(database: &str) -> [String; 3] {
     ["read", "write", "migrate"].map(|may| format!("{database}_{may}"))
 }
 
+fn group_rules(database: &str) -> Vec<Rule> {
+    let [read, write, migrate] = group_roles(database);
+    vec![
+        group_exists_rule(&read),
+        group_exists_rule(&write),
+        group_exists_rule(&migrate),
+        membership_rule(&write, &read),
+        membership_rule(&migrate, &write),
+        connect_rule(&read, database),
+    ]
+}
+
 fn role_exists_sql(role: &str) -> String {
     format!(
         "SELECT EXISTS (SELECT FROM pg_roles WHERE rolname = {})",
         literal(role)
+    )
+}
+
+fn group_exists_rule(group: &str) -> Rule {
+    rule(
+        role_exists_sql(group),
+        format!("CREATE ROLE {} NOLOGIN", quote_identifier(group)),
+    )
+}
+
+fn connect_rule(role: &str, database: &str) -> Rule {
+    rule(
+        format!(
+            "SELECT has_database_privilege({}, {}, 'CONNECT')",
+            literal(role),
+            literal(database)
+        ),
+        format!(
+            "GRANT CONNECT ON DATABASE {} TO {}",
+            quote_identifier(database),
+            quote_identifier(role)
+        ),
+    )
+}
+
+fn password_rule(login: &str, file: &Path, verifier: &str) -> Rule {
+    let role = quote_identifier(login);
+    Rule {
+        check_sql: format!(
+            "SELECT rolpassword IS NOT NULL FROM pg_authid WHERE rolname = {}",
+            literal(login)
+        ),
+        statement: format!("ALTER ROLE {role} PASSWORD {}", literal(verifier)),
+        redacted: Some(format!(
+            "ALTER ROLE {role} PASSWORD (the first line of {})",
+            file.display()
+        )),
+    }
+}
+
+/// Keeps other users from creating objects in the schema `public`.
+fn protect_public_schema_rule() -> Rule {
+    // Grantee 0 stands for PUBLIC.
+    let check_sql = "SELECT NOT EXISTS (SELECT FROM pg_namespace, \
+        aclexplode(coalesce(nspacl, acldefault('n', nspowner))) AS given \
+        WHERE nspname = 'public' AND given.grantee = 0 AND given.privilege_type = 'CREATE')";
+    rule(
+        check_sql.to_owned(),
+        "REVOKE CREATE ON SCHEMA public FROM PUBLIC".to_owned(),
+    )
+}
+
+fn schema_exists_rule(schema: &str, owner: &str) -> Rule {
+    rule(
+        format!(
+            "SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = {})",
+            literal(schema)
+        ),
+        format!(
+            "CREATE SCHEMA {} AUTHORIZATION {}",
+            quote_identifier(schema),
+            quote_identifier(owner)
+        ),
+    )
+}
+
+fn schema_privilege_rule(schema: &str, role: &str, privilege: &str) -> Rule {
+    rule(
+        format!(
+            "SELECT has_schema_privilege({}, {}, '{privilege}')",
+            literal(role),
+            literal(schema)
+        ),
+        format!(
+            "GRANT {privilege} ON SCHEMA {} TO {}",
+            quote_identifier(schema),
+            quote_identifier(role)
+        ),
     )
 }
 
@@ -315,38 +434,6 @@ fn set_role_rule(login: &str, database: &str, group: &str) -> Rule {
             quote_identifier(login),
             quote_identifier(database),
             literal(group)
-        ),
-    )
-}
-
-/// Grants privileges on tables or sequences that are created in the future.
-fn default_privileges_rule(
-    creator: &str,
-    schema: &str,
-    role: &str,
-    privileges: &str,
-    object_type: &str,
-) -> Rule {
-    let kind = match object_type {
-        "SEQUENCES" => "S",
-        _ => "r",
-    };
-    // The privileges are granted together, so the check tests only the first one.
-    let first_privilege = privileges.split(',').next().unwrap_or(privileges);
-    rule(
-        format!(
-            "SELECT EXISTS (SELECT FROM pg_default_acl d JOIN pg_namespace n ON n.oid = d.defaclnamespace, aclexplode(d.defaclacl) AS given \
-             WHERE d.defaclrole = {}::regrole AND n.nspname = {} AND d.defaclobjtype = '{kind}' \
-             AND given.grantee = {}::regrole AND given.privilege_type = '{first_privilege}')",
-            literal(&quote_identifier(creator)),
-            literal(schema),
-            literal(&quote_identifier(role))
-        ),
-        format!(
-            "ALTER DEFAULT PRIVILEGES FOR ROLE {} IN SCHEMA {} GRANT {privileges} ON {object_type} TO {}",
-            quote_identifier(creator),
-            quote_identifier(schema),
-            quote_identifier(role)
         ),
     )
 }
