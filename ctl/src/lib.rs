@@ -43,6 +43,8 @@ mod wall_time;
 
 use clap::{CommandFactory, FromArgMatches};
 use failure::Failure;
+use globals::Globals;
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 /// Returns the command line's definition, whose help wraps at the width of a terminal.
@@ -64,53 +66,60 @@ pub fn main() -> ExitCode {
     if let Some(hint) = foreign_syntax::pg_ctl_hint(&arguments) {
         return Failure::Usage { message: hint }.report();
     }
-    if matches!(arguments.as_slice(), [_, help, all] if ["help", "--help"].contains(&help.as_str()) && all == "--all")
-    {
+    if asks_for_full_help(&arguments) {
         let help = command()
             .help_template(cli::help_template(cli::Listed::All))
             .print_help();
         return help.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
+    match parse_command_line() {
+        Ok((cli, globals)) => run(cli, &globals),
+        Err(error) => report_parse_error(&arguments, &error),
+    }
+}
+
+fn asks_for_full_help(arguments: &[String]) -> bool {
+    matches!(arguments, [_, help, all] if (help == "help" || help == "--help") && all == "--all")
+}
+
+fn parse_command_line() -> Result<(cli::Cli, Globals), clap::Error> {
+    let mut words: Vec<OsString> = std::env::args_os().collect();
     // PostgreSQL's programs show their help for `-?`.
-    let own_words = std::env::args_os().take_while(|word| word != "--").count();
-    let words = std::env::args_os().enumerate().map(|(at, word)| {
-        if at < own_words && word == "-?" {
-            "--help".into()
-        } else {
-            word
+    for word in words.iter_mut().take_while(|word| word.as_os_str() != "--") {
+        if word.as_os_str() == "-?" {
+            *word = "--help".into();
         }
-    });
-    let parsed = command().try_get_matches_from(words).and_then(|matches| {
-        Ok((
-            cli::Cli::from_arg_matches(&matches)?,
-            globals::Globals::new(&matches),
-        ))
-    });
-    let (cli, globals) = match parsed {
-        Ok(parsed) => parsed,
-        Err(error) => match foreign_syntax::patronictl_hint(&arguments, &error) {
-            Some(hint) => {
-                let error = error.to_string();
-                let first_line = error
-                    .lines()
-                    .next()
-                    .unwrap_or_default()
-                    .trim_start_matches("error: ");
-                return Failure::usage(format!("{first_line}\n  {hint}")).report();
-            }
-            None => error.exit(),
-        },
+    }
+    let matches = command().try_get_matches_from(words)?;
+    Ok((cli::Cli::from_arg_matches(&matches)?, Globals::new(&matches)))
+}
+
+/// Exits with clap's own output, unless the command line has the syntax of `patronictl`.
+fn report_parse_error(arguments: &[String], error: &clap::Error) -> ExitCode {
+    let Some(hint) = foreign_syntax::patronictl_hint(arguments, error) else {
+        error.exit()
     };
+    let text = error.to_string();
+    let first_line = text
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .trim_start_matches("error: ");
+    Failure::usage(format!("{first_line}\n  {hint}")).report()
+}
+
+fn run(cli: cli::Cli, globals: &Globals) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return Failure::local(format!("could not start the async runtime: {error}")).report(),
     };
-    let json = globals.output == output::Format::Json;
-    match runtime.block_on(commands::run(&globals, cli.command)) {
+    match runtime.block_on(commands::run(globals, cli.command)) {
         Ok(code) => code,
         Err(failure) => {
             let code = failure.report();
-            if let (true, Failure::Refused { id, .. }) = (json, &failure) {
+            if globals.output == output::Format::Json
+                && let Failure::Refused { id, .. } = &failure
+            {
                 eprintln!("  id: {}", output::escape_control(id));
             }
             code

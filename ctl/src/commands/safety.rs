@@ -1,13 +1,15 @@
 //! Fetches and formats the agents' assessment of the cluster: whether it is available, its problems, which failures it
 //! survives, and its recovery window. Nothing is judged here.
 
+mod nagios;
+
+pub(super) use nagios::check;
+
 use crate::failure::Failure;
-use crate::output;
 use crate::session::Session;
 use crate::wall_time::utc;
 use agent_core::catalog::problem::PRIMARY_READ_ONLY;
 use proto::control::{Availability, Cluster, Loss, LossOutcome, Problem, ProblemSeverity, Safety, Verdict};
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 /// How long each further agent may take to give a better answer.
@@ -97,10 +99,6 @@ pub(super) fn with_cause(problem: &Problem) -> String {
     }
 }
 
-fn has_warnings(cluster: &Cluster) -> bool {
-    cluster.safety.iter().any(|safety| !safety.warnings.is_empty())
-}
-
 fn critical_problem(cluster: &Cluster) -> Option<&Problem> {
     let mut problems = cluster.safety.iter().flat_map(|safety| &safety.problems);
     problems.find(|problem| problem.severity() == ProblemSeverity::Critical)
@@ -160,58 +158,6 @@ pub(super) fn require_writable(cluster: &Cluster) -> Result<(), Failure> {
     })
 }
 
-/// Prints one line and returns the exit code of a Nagios plugin.
-pub(super) fn check(cluster: Result<Cluster, Failure>) -> Result<ExitCode, Failure> {
-    let (code, text) = nagios_status(&cluster);
-    // Nagios takes whatever follows a vertical bar as performance data.
-    output::one_line(format!(
-        "{}: {}",
-        ["OK", "WARNING", "CRITICAL", "UNKNOWN"][usize::from(code)],
-        text.replace('|', "/")
-    ))?;
-    Ok(ExitCode::from(code))
-}
-
-/// Returns the Nagios exit code (0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN) and the text to print.
-fn nagios_status(cluster: &Result<Cluster, Failure>) -> (u8, String) {
-    let cluster = match cluster {
-        Ok(cluster) => cluster,
-        Err(failure @ Failure::Unreachable { .. }) => {
-            return (2, format!("no agent responds: {}", failure.message()));
-        }
-        Err(failure) => return (3, failure.message()),
-    };
-    let name = &cluster.name;
-    let problems = cluster.safety.iter().flat_map(problems);
-    let mut texts: Vec<String> = problems.map(|problem| with_cause(&problem)).collect();
-    let (code, lead) = match verdict(cluster) {
-        Verdict::Safe => (
-            0,
-            Some(format!("cluster \"{name}\" survives the loss of any node")),
-        ),
-        Verdict::Degraded if critical_problem(cluster).is_some() => (2, None),
-        Verdict::Degraded => (1, None),
-        Verdict::Unavailable => (2, Some(format!("cluster \"{name}\" is unavailable"))),
-        // As when no agent responds, the cluster may well be down, so this must page.
-        Verdict::Unknown if availability(cluster) != Availability::Available => (
-            2,
-            Some(format!("cluster \"{name}\" is not known to be available")),
-        ),
-        Verdict::Unknown if !has_warnings(cluster) => (0, Some(format!("cluster \"{name}\" is available"))),
-        Verdict::Unknown => (3, None),
-        Verdict::Unspecified => (
-            3,
-            Some(format!(
-                "the agent of cluster \"{name}\" is too old for this check"
-            )),
-        ),
-    };
-    texts.splice(..0, lead);
-    let is_open = cluster.members.iter().any(|it| it.open_port == Some(true));
-    texts.extend(is_open.then(|| "note: authentication is disabled".to_owned()));
-    (code, texts.join("; "))
-}
-
 /// How much of each problem to show.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Detail {
@@ -266,29 +212,34 @@ pub(super) fn loss_facts(safety: &Safety) -> Vec<(&'static str, String)> {
     facts
 }
 
-/// Returns labeled lines for the recovery window, the last backup, the last restore drill and the comparisons.
-pub(super) fn backup_facts(safety: &Safety) -> Vec<(&'static str, String)> {
-    let mut facts = Vec::new();
-    let period = safety.recoverable_from_unix_ms.map(|from| {
-        // Round inward, so that both times are possible targets.
-        let from = from.next_multiple_of(1_000);
-        let to = safety.recoverable_to_unix_ms.map(|to| to.max(from));
-        let to = to.map_or_else(|| "the end of the archive".to_owned(), utc);
-        format!("from {} to {to}", utc(from))
-    });
-    let text = match (period, safety.backups_as_of_unix_ms) {
+fn recovery_window(safety: &Safety) -> Option<String> {
+    // Round inward, so that both times are possible targets.
+    let from = safety.recoverable_from_unix_ms?.next_multiple_of(1_000);
+    let to = safety.recoverable_to_unix_ms.map(|to| to.max(from));
+    let to = to.map_or_else(|| "the end of the archive".to_owned(), utc);
+    Some(format!("from {} to {to}", utc(from)))
+}
+
+fn describe_recovery_window(safety: &Safety) -> String {
+    match (recovery_window(safety), safety.backups_as_of_unix_ms) {
         (Some(period), Some(at)) => format!("unknown; at {}: {period}", utc(at)),
         (Some(period), None) => period,
         (None, _) if safety.no_backup => "nothing: there is no backup".to_owned(),
         (None, _) => "unknown: the primary has not listed the backups".to_owned(),
-    };
-    facts.push(("recoverable", text));
+    }
+}
+
+/// Returns labeled lines for the recovery window, the last backup, the last restore drill and the comparisons.
+pub(super) fn backup_facts(safety: &Safety) -> Vec<(&'static str, String)> {
+    let mut facts = vec![("recoverable", describe_recovery_window(safety))];
     let last = safety
         .backups_unix_ms
         .last()
         .copied()
         .or(safety.last_backup_unix_ms);
-    if let Some(at) = last.filter(|_| !safety.no_backup) {
+    if !safety.no_backup
+        && let Some(at) = last
+    {
         let drill = safety.last_drill_unix_ms;
         let drill = drill.map_or_else(|| "no scheduled drill has passed".to_owned(), utc);
         facts.extend([("last backup", utc(at)), ("last drill", drill)]);
@@ -311,6 +262,10 @@ pub(super) fn backup_facts(safety: &Safety) -> Vec<(&'static str, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn nagios_code(cluster: Cluster) -> u8 {
+        nagios::assess(&Ok(cluster)).0 as u8
+    }
 
     fn assessed(verdict: Verdict, availability: Availability, severity: ProblemSeverity) -> Cluster {
         let problem = Problem {
@@ -342,7 +297,7 @@ mod tests {
         ] {
             let cluster = assessed(verdict, availability, severity);
             assert_eq!(require_writable(&cluster).is_ok(), passes_check, "{cluster:?}");
-            assert_eq!(nagios_status(&Ok(cluster)).0, nagios, "{verdict:?}");
+            assert_eq!(nagios_code(cluster), nagios, "{verdict:?}");
         }
     }
 
@@ -354,7 +309,7 @@ mod tests {
             ProblemSeverity::Unknown,
         );
         cluster.safety.as_mut().expect("an assessment").warnings.clear();
-        assert_eq!(nagios_status(&Ok(cluster)).0, 0);
+        assert_eq!(nagios_code(cluster), 0);
     }
 
     #[test]
@@ -369,7 +324,7 @@ mod tests {
                 safety: Some(safety),
                 ..Cluster::default()
             };
-            assert_eq!(nagios_status(&Ok(cluster)).0, nagios);
+            assert_eq!(nagios_code(cluster), nagios);
         }
     }
 }

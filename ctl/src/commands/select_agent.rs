@@ -131,11 +131,9 @@ async fn best_member<'a>(session: &Session, cluster: &'a Cluster) -> Result<&'a 
                 return Ok(member);
             }
             Err(why) => {
-                with_repository = with_repository.or(matches!(
-                    why,
-                    Unsuitable::NotArchiving | Unsuitable::RepositoryError
-                )
-                .then_some(member));
+                if matches!(why, Unsuitable::NotArchiving | Unsuitable::RepositoryError) {
+                    with_repository = with_repository.or(Some(member));
+                }
                 skipped.push(format!("node \"{}\" {why}", member.name));
             }
         }

@@ -130,7 +130,39 @@ pub fn describe_site(site: &Site) -> String {
 }
 
 async fn follow(ctx: &CommandContext, args: &Follow) -> Result<(), Failure> {
-    let mut conninfo = args.conninfo.clone();
+    let conninfo = read_conninfo(&args.conninfo)?;
+    let before = ctx.session.cluster().await?;
+    confirm_follow(&before, args)?;
+    let request = DirectSiteRequest {
+        request: Session::request_id(),
+        follow: conninfo,
+        slot: args.slot.clone(),
+        // This skips the checks of the other cluster.
+        even_if_it_serves: args.force,
+        verify_handover: false,
+    };
+    let after = run_procedure(ctx, &request, Kind::SiteFollow, |cluster| {
+        let site = cluster.site.as_ref();
+        site.is_some_and(|site| SitePhase::from_name(&site.phase) == Some(SitePhase::Following))
+    })
+    .await?;
+    // A request with `verify_handover` changes nothing. Repeating the command repeats the verification.
+    let has_had_primary = !before.history.is_empty();
+    if !args.force && has_had_primary {
+        let verify = DirectSiteRequest {
+            verify_handover: true,
+            ..request
+        };
+        send_with_retries(ctx, &verify, VERIFY_TIMEOUT, Some(&before.holder)).await?;
+    }
+    print_result(ctx, &after, || {
+        let site = after.site.as_ref().map(describe_site).unwrap_or_default();
+        format!("{} {site}", after.name)
+    })
+}
+
+fn read_conninfo(argument: &str) -> Result<String, Failure> {
+    let mut conninfo = argument.to_owned();
     if conninfo == "-" {
         conninfo = limits::text_from(std::io::stdin().lock())
             .map_err(|error| Failure::local(format!("could not read standard input: {error}")))?;
@@ -139,7 +171,10 @@ async fn follow(ctx: &CommandContext, args: &Follow) -> Result<(), Failure> {
     if conninfo.is_empty() {
         return Err(Failure::usage("the connection string is empty".to_owned()));
     }
-    let before = ctx.session.cluster().await?;
+    Ok(conninfo)
+}
+
+fn confirm_follow(before: &Cluster, args: &Follow) -> Result<(), Failure> {
     if before.site.is_none() {
         output::warn_unlogged("the change to a standby cluster");
         for slot in before
@@ -164,59 +199,13 @@ async fn follow(ctx: &CommandContext, args: &Follow) -> Result<(), Failure> {
             before.name, site.follows
         ),
     };
-    confirm(&question, args.yes)?;
-    let request = DirectSiteRequest {
-        request: Session::request_id(),
-        follow: conninfo,
-        slot: args.slot.clone(),
-        // This skips the checks of the other cluster.
-        even_if_it_serves: args.force,
-        verify_handover: false,
-    };
-    let after = run_procedure(ctx, &request, Kind::SiteFollow, |cluster| {
-        let site = cluster.site.as_ref();
-        site.is_some_and(|site| SitePhase::from_name(&site.phase) == Some(SitePhase::Following))
-    })
-    .await?;
-    // Verify that the other cluster has every commit, unless this cluster never had a primary (`history` lists its
-    // primaries). A request with `verify_handover` changes nothing. Repeating the command repeats the verification.
-    if !args.force && !before.history.is_empty() {
-        let verify = DirectSiteRequest {
-            verify_handover: true,
-            ..request
-        };
-        send_with_retries(ctx, &verify, VERIFY_TIMEOUT, Some(&before.holder)).await?;
-    }
-    print_result(ctx, &after, || {
-        let site = after.site.as_ref().map(describe_site).unwrap_or_default();
-        format!("{} {site}", after.name)
-    })
+    confirm(&question, args.yes)
 }
 
 async fn promote(ctx: &CommandContext, args: &Promote) -> Result<(), Failure> {
     let before = ctx.session.cluster().await?;
     if let Some(site) = &before.site {
-        let age = site.replay_age_ms.map_or_else(
-            || "The age of its newest commit is not known.".to_owned(),
-            |age| format!("Its newest commit is {} old.", format_duration(age)),
-        );
-        let question = format!(
-            "{} has received WAL up to {}. {age} Any later commits on the source cluster are missing here. Promote?",
-            before.name,
-            match site.lsn.as_str() {
-                "" => "an unknown position",
-                lsn => lsn,
-            }
-        );
-        output::warn_unlogged("the promotion");
-        let lost = "any commits that only the source cluster has".to_owned();
-        Preflight::of_cluster(&before)
-            .change(
-                "promote",
-                format!("this standby cluster, which follows {}", site.follows),
-            )
-            .changes("discard", args.even_if_it_serves.then_some(lost))
-            .pass(ctx.format, args.consent, &question, Unattended::Refuse)?;
+        confirm_promotion(ctx.format, &before, site, args)?;
     } else if args.consent.dry_run {
         let message = format!("cluster \"{}\" is not a standby cluster", before.name);
         return Err(Failure::refused("not-a-standby-cluster", message));
@@ -234,6 +223,30 @@ async fn promote(ctx: &CommandContext, args: &Promote) -> Result<(), Failure> {
         let work = safety::accepted_work(&after);
         format!("{} accepts {work}: its primary is {}", after.name, after.holder)
     })
+}
+
+fn confirm_promotion(format: Format, before: &Cluster, site: &Site, args: &Promote) -> Result<(), Failure> {
+    let age = site.replay_age_ms.map_or_else(
+        || "The age of its newest commit is not known.".to_owned(),
+        |age| format!("Its newest commit is {} old.", format_duration(age)),
+    );
+    let question = format!(
+        "{} has received WAL up to {}. {age} Any later commits on the source cluster are missing here. Promote?",
+        before.name,
+        match site.lsn.as_str() {
+            "" => "an unknown position",
+            lsn => lsn,
+        }
+    );
+    output::warn_unlogged("the promotion");
+    let lost = "any commits that only the source cluster has".to_owned();
+    Preflight::of_cluster(before)
+        .change(
+            "promote",
+            format!("this standby cluster, which follows {}", site.follows),
+        )
+        .changes("discard", args.even_if_it_serves.then_some(lost))
+        .pass(format, args.consent, &question, Unattended::Refuse)
 }
 
 fn print_result(ctx: &CommandContext, after: &Cluster, text: impl Fn() -> String) -> Result<(), Failure> {

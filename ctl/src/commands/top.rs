@@ -98,62 +98,78 @@ fn parse_lsn(text: &str) -> Option<u64> {
 }
 
 pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+    if args.once {
+        return show_once(ctx, args).await;
+    }
     tokio::select! {
-        result = show(ctx, args) => result,
-        () = crate::keyboard::quit(), if !args.once => Ok(()),
+        result = watch(ctx, args) => result,
+        () = crate::keyboard::quit() => Ok(()),
     }
 }
 
-/// Redraws the page at every interval. With JSON output, prints one line per refresh instead.
-async fn show(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+async fn show_once(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+    let cluster = safety::cluster(&ctx.session).await?;
+    if ctx.format == Format::Json {
+        return output::json_line(&cluster);
+    }
+    // Rates need two samples, so the first page is discarded.
     let mut samples = Samples::default();
-    let mut is_first_refresh = true;
+    sample_page(ctx, args, &cluster, &mut samples).await;
+    tokio::time::sleep(Duration::from_secs(args.every)).await;
+    let cluster = safety::cluster(&ctx.session).await?;
+    output::line(sample_page(ctx, args, &cluster, &mut samples).await)
+}
+
+/// Redraws the page at every interval. With JSON output, prints one line per refresh instead.
+async fn watch(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+    let mut samples = Samples::default();
     loop {
-        let cluster_result = safety::cluster(&ctx.session).await;
-        let page = match cluster_result {
-            Ok(cluster) if ctx.format == Format::Json => {
-                output::json_line(&cluster)?;
-                None
-            }
+        match safety::cluster(&ctx.session).await {
+            Ok(cluster) if ctx.format == Format::Json => output::json_line(&cluster)?,
             Ok(cluster) => {
-                // Fetch all events that the cluster keeps (0 excludes none), and show only the last `--events`.
-                let recent_events = events(ctx, 0).await.unwrap_or_default();
-                let skipped = recent_events.len().saturating_sub(args.events);
-                let running = procedure::running(&ctx.session).await;
-                let recent_events: Vec<&Event> = recent_events.iter().skip(skipped).collect();
-                let now = Instant::now();
-                let screen = Screen::current();
-                Some(page(&cluster, &running, &recent_events, &mut samples, now, screen).join("\n"))
+                let page = sample_page(ctx, args, &cluster, &mut samples).await;
+                clear_terminal()?;
+                output::line(page)?;
             }
             // Keep running, because the cluster may be reachable at the next refresh.
-            Err(failure @ (Failure::Unreachable { .. } | Failure::Refused { .. })) if !args.once => {
+            Err(failure @ (Failure::Unreachable { .. } | Failure::Refused { .. })) => {
                 // The previous page must not remain on the screen as if it were current.
-                if ctx.format == Format::Table && std::io::stdout().is_terminal() {
-                    output::clear_screen()?;
+                if ctx.format == Format::Table {
+                    clear_terminal()?;
                 }
                 failure.report();
-                None
             }
             Err(failure) => return Err(failure),
-        };
-        // Rates need two samples, so `--once` skips the first page.
-        if let Some(page) = page.filter(|_| !(is_first_refresh && args.once)) {
-            if !args.once && std::io::stdout().is_terminal() {
-                output::clear_screen()?;
-            }
-            output::line(page)?;
         }
-        // `--once` ends after the second refresh, or after the first with JSON, which shows no rates.
-        if args.once && (!is_first_refresh || ctx.format == Format::Json) {
-            return Ok(());
-        }
-        is_first_refresh = false;
         tokio::time::sleep(Duration::from_secs(args.every)).await;
     }
 }
 
-/// Renders one screen, with the most important lines first, and records this refresh's samples in `samples`. The newest
-/// events fill the remaining rows.
+fn clear_terminal() -> Result<(), Failure> {
+    if std::io::stdout().is_terminal() {
+        output::clear_screen()?;
+    }
+    Ok(())
+}
+
+/// Fetches the events and procedures, and renders them with `cluster`.
+async fn sample_page(ctx: &CommandContext, args: &Args, cluster: &Cluster, samples: &mut Samples) -> String {
+    let all_events = events(ctx, 0).await.unwrap_or_default();
+    let running = procedure::running(&ctx.session).await;
+    let skipped = all_events.len().saturating_sub(args.events);
+    let recent_events: Vec<&Event> = all_events.iter().skip(skipped).collect();
+    page(
+        cluster,
+        &running,
+        &recent_events,
+        samples,
+        Instant::now(),
+        Screen::current(),
+    )
+    .join("\n")
+}
+
+/// Renders one screen, with the most important lines first, and records this refresh's samples in `samples`.
 fn page(
     cluster: &Cluster,
     running: &Running,
@@ -162,53 +178,64 @@ fn page(
     now: Instant,
     screen: Screen,
 ) -> Vec<String> {
-    let labeled = |(label, text): (&str, String)| screen.truncate(&format!("{label:<16} {text}"));
-    let safety = cluster.safety.iter();
     let mut lines = screen.paragraph(&list::headline(cluster));
-    let problems = safety
-        .clone()
-        .flat_map(|it| safety::problem_facts(it, safety::Detail::Summaries));
-    lines.extend(problems.map(labeled));
-    lines.push(String::new());
-
-    let mut headings = list::HEADINGS.to_vec();
-    headings.insert(5, "WAL");
-    let rows = cluster.members.iter().map(|member| {
-        let mut row = list::row(member);
-        let rate = samples.rate(member, now);
-        row.insert(5, output::or_dash(rate.map(|rate| format!("{}/s", bytes(rate)))));
-        row
-    });
-    lines.extend(list::table_with_notes(
-        cluster,
-        &headings,
-        &rows.collect::<Vec<_>>(),
-        screen,
-    ));
-    lines.push(String::new());
-
-    let mut details = activity_lines(cluster);
-    match running {
-        Ok(procedures) => details.extend_from_slice(procedures),
-        Err(failure) => details.push(format!("procedures unknown: {}", failure.message())),
+    if let Some(assessment) = &cluster.safety {
+        lines.extend(labeled(
+            safety::problem_facts(assessment, safety::Detail::Summaries),
+            screen,
+        ));
     }
-    details.extend(safety.clone().flat_map(safety::loss_facts).map(labeled));
-    details.extend(safety.flat_map(safety::backup_facts).map(labeled));
-    if cluster
-        .members
+    lines.push(String::new());
+    lines.extend(member_table(cluster, samples, now, screen));
+    lines.push(String::new());
+    let details = detail_lines(cluster, running, samples, screen);
+    lines.extend(details.iter().map(|line| screen.truncate(line)));
+    fit_with_events(lines, events, screen)
+}
+
+fn labeled(facts: Vec<(&str, String)>, screen: Screen) -> Vec<String> {
+    let line = |(label, text): (&str, String)| screen.truncate(&format!("{label:<16} {text}"));
+    facts.into_iter().map(line).collect()
+}
+
+/// Renders the table of `pgctl list`, with a column for the WAL rate.
+fn member_table(cluster: &Cluster, samples: &mut Samples, now: Instant, screen: Screen) -> Vec<String> {
+    const RATE_COLUMN: usize = 5;
+    let mut headings = list::HEADINGS.to_vec();
+    headings.insert(RATE_COLUMN, "WAL");
+    let mut rows = Vec::new();
+    for member in &cluster.members {
+        let rate = samples.rate(member, now).map(|rate| format!("{}/s", bytes(rate)));
+        let mut row = list::row(member);
+        row.insert(RATE_COLUMN, output::or_dash(rate));
+        rows.push(row);
+    }
+    list::table_with_notes(cluster, &headings, &rows, screen)
+}
+
+fn detail_lines(cluster: &Cluster, running: &Running, samples: &mut Samples, screen: Screen) -> Vec<String> {
+    let mut lines = activity_lines(cluster);
+    match running {
+        Ok(procedures) => lines.extend_from_slice(procedures),
+        Err(failure) => lines.push(format!("procedures unknown: {}", failure.message())),
+    }
+    if let Some(assessment) = &cluster.safety {
+        lines.extend(labeled(safety::loss_facts(assessment), screen));
+        lines.extend(labeled(safety::backup_facts(assessment), screen));
+    }
+    let members = &cluster.members;
+    if members
         .iter()
         .any(|it| topology::cascades_from(cluster, it).is_some())
     {
-        details.extend(topology::tree(cluster));
+        lines.extend(topology::tree(cluster));
     }
-    details.extend(
-        cluster
-            .members
-            .iter()
-            .filter_map(|member| samples.lag_chart(member)),
-    );
-    lines.extend(details.iter().map(|line| screen.truncate(line)));
+    lines.extend(members.iter().filter_map(|member| samples.lag_chart(member)));
+    lines
+}
 
+/// Cuts `lines` to the height of the screen, or fills the remaining rows with the newest events.
+fn fit_with_events(mut lines: Vec<String>, events: &[&Event], screen: Screen) -> Vec<String> {
     // The cursor occupies the last row.
     let rows = screen
         .height
@@ -218,7 +245,9 @@ fn page(
         lines.push("(more in `pgctl status`)".to_owned());
     }
     let shown = events.len().min((rows - lines.len()).saturating_sub(1));
-    lines.extend((shown > 0).then(String::new));
+    if shown > 0 {
+        lines.push(String::new());
+    }
     lines.extend(events[events.len() - shown..].iter().map(|event| {
         let (time, text) = event_display::describe(event);
         screen.truncate(&(time + &text))

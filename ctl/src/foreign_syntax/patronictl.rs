@@ -22,62 +22,85 @@ const COMMANDS: &[(&str, &str)] = &[
     ("demote-cluster", "Run \"pgctl site follow\"."),
 ];
 
-/// Options of `patronictl`, the commands in which they have a counterpart (empty for all), and the advice.
-const OPTIONS: &[(&[&str], &[&str], &str)] = &[
-    (&["--candidate"], &["switchover", "failover"], "Use --to NODE."),
-    (
-        &["--leader", "--primary", "--master"],
-        &["switchover", "failover"],
-        "Omit the current primary, and name the new one with --to NODE.",
-    ),
-    (&["--scheduled"], &["switchover", "restart"], "Use --at TIME."),
-    (
-        &["--force"],
-        &["switchover", "failover", "restart", "reinit", "edit"],
-        "Use --yes to skip the confirmation.",
-    ),
-    (
-        &["--force"],
-        &["reload"],
-        "Omit it: this command asks for no confirmation.",
-    ),
-    (
-        &["--wait"],
-        &["pause", "resume", "reinit"],
-        "Omit it: the command waits until it has taken effect.",
-    ),
-    (
-        &["--format", "-f"],
-        &["list", "history", "topology"],
-        "Use -o json.",
-    ),
-    (
-        &["--extended", "-e"],
-        &["list"],
-        "Run \"pgctl status\", which shows pending and scheduled restarts.",
-    ),
-    (&["-r"], &["dsn", "psql"], "Use --role."),
-    (
-        &["--member", "-m"],
-        &["dsn", "psql"],
-        "Choose the type of server with --role.",
-    ),
-    (&["-W"], &["list", "topology"], "Run \"pgctl list --watch\"."),
-    (
-        &["--role", "-r", "--any"],
-        &["restart", "reload"],
-        "Name the nodes, or none for all of them.",
-    ),
-    (
-        &["--set", "-s", "--pg", "-p"],
-        &["edit"],
-        "Run \"pgctl config set KEY=VALUE\", with the prefix \"postgres.\" for a PostgreSQL parameter.",
-    ),
-    (
-        &["--config-file", "-c", "--dcs-url", "--dcs"],
-        &[],
-        "pgctl talks to its agents and needs no DCS. Outside a node, use --endpoint HOST or \"pgctl context set\".",
-    ),
+/// An option of `patronictl`.
+struct ForeignOption {
+    spellings: &'static [&'static str],
+    /// The commands in which it has a counterpart. Empty for all.
+    commands: &'static [&'static str],
+    advice: &'static str,
+}
+
+const OPTIONS: &[ForeignOption] = &[
+    ForeignOption {
+        spellings: &["--candidate"],
+        commands: &["switchover", "failover"],
+        advice: "Use --to NODE.",
+    },
+    ForeignOption {
+        spellings: &["--leader", "--primary", "--master"],
+        commands: &["switchover", "failover"],
+        advice: "Omit the current primary, and name the new one with --to NODE.",
+    },
+    ForeignOption {
+        spellings: &["--scheduled"],
+        commands: &["switchover", "restart"],
+        advice: "Use --at TIME.",
+    },
+    ForeignOption {
+        spellings: &["--force"],
+        commands: &["switchover", "failover", "restart", "reinit", "edit"],
+        advice: "Use --yes to skip the confirmation.",
+    },
+    ForeignOption {
+        spellings: &["--force"],
+        commands: &["reload"],
+        advice: "Omit it: this command asks for no confirmation.",
+    },
+    ForeignOption {
+        spellings: &["--wait"],
+        commands: &["pause", "resume", "reinit"],
+        advice: "Omit it: the command waits until it has taken effect.",
+    },
+    ForeignOption {
+        spellings: &["--format", "-f"],
+        commands: &["list", "history", "topology"],
+        advice: "Use -o json.",
+    },
+    ForeignOption {
+        spellings: &["--extended", "-e"],
+        commands: &["list"],
+        advice: "Run \"pgctl status\", which shows pending and scheduled restarts.",
+    },
+    ForeignOption {
+        spellings: &["-r"],
+        commands: &["dsn", "psql"],
+        advice: "Use --role.",
+    },
+    ForeignOption {
+        spellings: &["--member", "-m"],
+        commands: &["dsn", "psql"],
+        advice: "Choose the type of server with --role.",
+    },
+    ForeignOption {
+        spellings: &["-W"],
+        commands: &["list", "topology"],
+        advice: "Run \"pgctl list --watch\".",
+    },
+    ForeignOption {
+        spellings: &["--role", "-r", "--any"],
+        commands: &["restart", "reload"],
+        advice: "Name the nodes, or none for all of them.",
+    },
+    ForeignOption {
+        spellings: &["--set", "-s", "--pg", "-p"],
+        commands: &["edit"],
+        advice: "Run \"pgctl config set KEY=VALUE\", with the prefix \"postgres.\" for a PostgreSQL parameter.",
+    },
+    ForeignOption {
+        spellings: &["--config-file", "-c", "--dcs-url", "--dcs"],
+        commands: &[],
+        advice: "pgctl talks to its agents and needs no DCS. Outside a node, use --endpoint HOST or \"pgctl context set\".",
+    },
 ];
 
 /// The commands that take a cluster name in `patronictl`, and for which it is one argument too many here.
@@ -95,6 +118,24 @@ const WITHOUT_CLUSTER_NAME: [&str; 9] = [
 
 /// Returns advice if the word in `arguments` that caused `error` has a meaning in `patronictl`.
 pub fn patronictl_hint(arguments: &[String], error: &clap::Error) -> Option<String> {
+    let word = rejected_word(arguments, error)?;
+    let is_option = word.starts_with('-');
+    if is_option && has_any(arguments, &["psql"]) && !["-r", "--member", "-m"].contains(&word) {
+        return Some(format!(
+            "Put psql's own options after \"--\": pgctl psql -- {word} ..."
+        ));
+    }
+    let advice = if error.kind() == ErrorKind::InvalidSubcommand {
+        command_advice(arguments, word)?
+    } else if is_option {
+        option_advice(arguments, word)?
+    } else {
+        return cluster_name_hint(arguments);
+    };
+    Some(format!("\"{word}\" is patronictl's syntax. {advice}"))
+}
+
+fn rejected_word<'a>(arguments: &[String], error: &'a clap::Error) -> Option<&'a str> {
     let context = match error.kind() {
         ErrorKind::InvalidSubcommand => ContextKind::InvalidSubcommand,
         ErrorKind::UnknownArgument | ErrorKind::InvalidValue => ContextKind::InvalidArg,
@@ -103,45 +144,47 @@ pub fn patronictl_hint(arguments: &[String], error: &clap::Error) -> Option<Stri
     let ContextValue::String(word) = error.get(context)? else {
         return None;
     };
-    // The only invalid value that comes from `patronictl` is a missing one after `-e`.
-    let word = match error.kind() {
-        ErrorKind::InvalidValue if word.starts_with("--endpoint") => {
-            arguments.iter().find(|it| *it == "-e")?
-        }
-        ErrorKind::InvalidValue => return None,
-        _ => word,
-    };
-    let is_among = |commands: &[&str]| arguments.iter().any(|it| commands.contains(&it.as_str()));
-    if is_among(&["psql"]) && word.starts_with('-') && !["-r", "--member", "-m"].contains(&word.as_str()) {
-        return Some(format!(
-            "Put psql's own options after \"--\": pgctl psql -- {word} ..."
-        ));
+    if error.kind() != ErrorKind::InvalidValue {
+        return Some(word.as_str());
     }
-    let advice = if context == ContextKind::InvalidSubcommand {
-        // Only a top-level command counts: `pgctl backup remove` is a different mistake.
-        let before = arguments.iter().skip(1).take_while(|it| *it != word);
-        let cli = <crate::cli::Cli as clap::CommandFactory>::command();
-        if before.filter_map(|it| cli.find_subcommand(it)).count() > 0 {
-            return None;
-        }
-        COMMANDS.iter().find(|(command, _)| command == word)?.1
-    } else if word.starts_with('-') {
-        let matching = OPTIONS.iter().find(|(options, commands, _)| {
-            options.contains(&word.as_str()) && (commands.is_empty() || is_among(commands))
-        });
-        matching?.2
-    } else if is_among(&WITHOUT_CLUSTER_NAME) {
-        let target = match is_among(&["switchover", "failover"]) {
-            true => " Name the new primary with --to NODE.",
-            false => "",
-        };
-        return Some(format!(
-            "Unlike patronictl, pgctl takes no cluster name. To choose a saved cluster, use \"pgctl --cluster NAME\".{target}"
-        ));
-    } else {
+    // The only invalid value that comes from `patronictl` is a missing one after `-e`.
+    (word.starts_with("--endpoint") && has_any(arguments, &["-e"])).then_some("-e")
+}
+
+fn has_any(arguments: &[String], words: &[&str]) -> bool {
+    arguments.iter().any(|it| words.contains(&it.as_str()))
+}
+
+fn command_advice(arguments: &[String], word: &str) -> Option<&'static str> {
+    // Only a top-level command counts: `pgctl backup remove` is a different mistake.
+    let mut before = arguments.iter().skip(1).take_while(|it| it.as_str() != word);
+    let cli = <crate::cli::Cli as clap::CommandFactory>::command();
+    if before.any(|it| cli.find_subcommand(it).is_some()) {
         return None;
+    }
+    let (_, advice) = COMMANDS.iter().find(|(command, _)| *command == word)?;
+    Some(*advice)
+}
+
+fn option_advice(arguments: &[String], word: &str) -> Option<&'static str> {
+    let option = OPTIONS.iter().find(|option| {
+        option.spellings.contains(&word)
+            && (option.commands.is_empty() || has_any(arguments, option.commands))
+    })?;
+    Some(option.advice)
+}
+
+fn cluster_name_hint(arguments: &[String]) -> Option<String> {
+    if !has_any(arguments, &WITHOUT_CLUSTER_NAME) {
+        return None;
+    }
+    let target = match has_any(arguments, &["switchover", "failover"]) {
+        true => " Name the new primary with --to NODE.",
+        false => "",
     };
-    Some(format!("\"{word}\" is patronictl's syntax. {advice}"))
+    Some(format!(
+        "Unlike patronictl, pgctl takes no cluster name. To choose a saved cluster, use \"pgctl --cluster NAME\".{target}"
+    ))
 }
 
 #[cfg(test)]
