@@ -29,11 +29,13 @@ pub fn target(given: &Options) -> Result<Target, ConninfoError> {
 /// Returns whether a connection string says where the server is.
 pub fn names_server(connection_string: &str) -> bool {
     let given = Options::from_pairs([("dbname", connection_string)]);
-    given.is_ok_and(|given| {
-        ["host", "hostaddr", "port", "service"]
-            .iter()
-            .any(|name| given.get(name).is_some())
-    })
+    given.is_ok_and(|given| sets_server(&given))
+}
+
+fn sets_server(given: &Options) -> bool {
+    ["host", "hostaddr", "port", "service"]
+        .iter()
+        .any(|name| given.get(name).is_some())
 }
 
 /// The servers that a connection string specifies.
@@ -58,28 +60,22 @@ impl Server {
 
     /// Parses a connection string or a database name, without connecting. For root, the default is this node's server.
     pub fn parse(connection_string: &str) -> Result<Server, Failure> {
-        let resolve = || {
-            // As in psql, the value of `dbname` may be a whole connection string.
-            let mut given = Options::from_pairs([("dbname", connection_string)])?;
-            let has_server_or_user = ["host", "hostaddr", "port", "user", "service"]
-                .iter()
-                .any(|name| given.get(name).is_some());
-            let local = LocalServer::for_root().filter(|_| !has_server_or_user);
-            if let Some(local) = &local {
-                given.set("host", local.socket_dir.clone())?;
-                given.set("port", local.port.to_string())?;
-                given.set("user", local.superuser.clone())?;
-                if given.get("dbname").is_none_or(str::is_empty) && std::env::var_os("PGDATABASE").is_none() {
-                    given.set("dbname", "postgres".to_owned())?;
-                }
-            }
-            Ok(Server {
-                target: target(&given)?.with_default("connect_timeout", "10"),
-                local,
-                cluster: None,
-            })
-        };
-        resolve().map_err(|error: ConninfoError| Failure::usage(error.to_string()))
+        Server::resolve(connection_string).map_err(|error| Failure::usage(error.to_string()))
+    }
+
+    fn resolve(connection_string: &str) -> Result<Server, ConninfoError> {
+        // As in psql, the value of `dbname` may be a whole connection string.
+        let mut given = Options::from_pairs([("dbname", connection_string)])?;
+        let has_server_or_user = sets_server(&given) || given.get("user").is_some();
+        let local = LocalServer::for_root().filter(|_| !has_server_or_user);
+        if let Some(local) = &local {
+            set_local_defaults(&mut given, local)?;
+        }
+        Ok(Server {
+            target: target(&given)?.with_default("connect_timeout", "10"),
+            local,
+            cluster: None,
+        })
     }
 
     /// Opens a session with the first suitable host, in `dbname` if specified.
@@ -106,15 +102,30 @@ impl Server {
         let connection = connection.map_err(connection_failure)?;
         let client = Client::new(connection).await.map_err(connection_failure)?;
         if let Some(cluster) = &self.cluster {
-            let row = rows(&client, IDENTITY).await?.one().map_err(unexpected_result)?;
-            let name: String = row.get("cluster_name").map_err(unexpected_result)?;
-            let SystemId(system_id) = row
-                .get::<SystemId>("system_identifier")
-                .map_err(unexpected_result)?;
-            cluster.check("the server", &name, Some(system_id.to_string().as_str()))?;
+            check_identity(&client, cluster).await?;
         }
         Ok(client)
     }
+}
+
+fn set_local_defaults(given: &mut Options, local: &LocalServer) -> Result<(), ConninfoError> {
+    given.set("host", local.socket_dir.clone())?;
+    given.set("port", local.port.to_string())?;
+    given.set("user", local.superuser.clone())?;
+    if given.get("dbname").is_none_or(str::is_empty) && std::env::var_os("PGDATABASE").is_none() {
+        given.set("dbname", "postgres".to_owned())?;
+    }
+    Ok(())
+}
+
+/// Fails unless the server belongs to `cluster`.
+async fn check_identity(client: &Client, cluster: &SelectedCluster) -> Result<(), Failure> {
+    let row = rows(client, IDENTITY).await?.one().map_err(unexpected_result)?;
+    let name: String = row.get("cluster_name").map_err(unexpected_result)?;
+    let SystemId(system_id) = row
+        .get::<SystemId>("system_identifier")
+        .map_err(unexpected_result)?;
+    cluster.check("the server", &name, Some(system_id.to_string().as_str()))
 }
 
 /// If `error` comes from the cluster that a major upgrade has left without clients, announces and returns the other

@@ -65,8 +65,13 @@ pub struct Session {
     /// The index of the agent that accepted the last write. It is tried first, because it has seen that write.
     first: Arc<AtomicUsize>,
     has_warned_stale: Arc<AtomicBool>,
-    /// The cluster that the agents must belong to, and whether that has been verified.
-    expected: Option<Arc<(Expectation, AtomicBool)>>,
+    expected: Option<Arc<ExpectedCluster>>,
+}
+
+/// The cluster that the agents must belong to.
+struct ExpectedCluster {
+    expectation: Expectation,
+    is_verified: AtomicBool,
 }
 
 impl Session {
@@ -84,7 +89,10 @@ impl Session {
 
     /// Makes the first request check which cluster the agents belong to.
     pub fn expecting(mut self, expectation: Expectation) -> Session {
-        self.expected = Some(Arc::new((expectation, AtomicBool::new(false))));
+        self.expected = Some(Arc::new(ExpectedCluster {
+            expectation,
+            is_verified: AtomicBool::new(false),
+        }));
         self
     }
 
@@ -96,7 +104,10 @@ impl Session {
 
     /// Fails if the agents do not belong to the cluster that the command line selects.
     pub async fn verify(&self) -> Result<(), Failure> {
-        if let Some((expectation, is_verified)) = self.expected.as_deref()
+        if let Some(ExpectedCluster {
+            expectation,
+            is_verified,
+        }) = self.expected.as_deref()
             && !is_verified.load(Ordering::Relaxed)
         {
             Box::pin(expectation.check(self)).await?;
@@ -110,8 +121,7 @@ impl Session {
         let mut tried = Vec::new();
         for endpoint in &self.endpoints {
             let request = async {
-                let mut client =
-                    Client::new(self.connect(endpoint).await?).max_decoding_message_size(MAX_RESPONSE_BYTES);
+                let mut client = control_client(self.connect(endpoint).await?);
                 let reply =
                     tokio::time::timeout(self.timeout, client.get_cluster(GetClusterRequest {})).await;
                 Ok::<_, RequestError>(reply.map_err(|_| RequestError::NoResponseWithin(self.timeout))??)
@@ -190,10 +200,8 @@ impl Session {
         intent: Intent,
         rpc: impl AsyncFn(Client) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
-        self.call_with_channel(intent, async |channel| {
-            rpc(Client::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)).await
-        })
-        .await
+        self.call_with_channel(intent, async |channel| rpc(control_client(channel)).await)
+            .await
     }
 
     /// Like `call`, but passes the raw channel, for other gRPC services.
@@ -247,6 +255,12 @@ impl Session {
         let Some((endpoint, response)) = stale else {
             return Err(tried.failure(intent));
         };
+        self.accept_stale_state(intent, endpoint)?;
+        Ok(response)
+    }
+
+    /// Warns once that the agent at `endpoint` has outdated state, or fails if `intent` needs the current state.
+    fn accept_stale_state(&self, intent: Intent, endpoint: &str) -> Result<(), Failure> {
         let message = format!(
             "the agent at {endpoint} has not caught up with a Raft leader, so its state may be outdated"
         );
@@ -256,7 +270,7 @@ impl Session {
         if !self.has_warned_stale.swap(true, Ordering::Relaxed) {
             eprintln!("warning: {message}");
         }
-        Ok(response)
+        Ok(())
     }
 
     /// Opens a progress stream and follows it to its outcome, switching to another agent if the stream breaks.
@@ -272,14 +286,14 @@ impl Session {
         loop {
             let mut tried = Attempts::default();
             for endpoint in &self.endpoints {
-                let error = match self
+                match self
                     .follow_one(endpoint, &open, &mut on_progress, &mut opened)
-                    .await?
+                    .await
                 {
                     Ok(end) => return Ok(end),
-                    Err(error) => error,
-                };
-                tried.record(endpoint, error)?;
+                    Err(FollowError::Callback(failure)) => return Err(failure),
+                    Err(FollowError::Attempt(error)) => tried.record(endpoint, error)?,
+                }
             }
             // If the request never reached an agent, there is no outcome to wait for.
             if (!opened && !tried.sent) || began.elapsed() > RECONNECT_TIMEOUT {
@@ -289,54 +303,43 @@ impl Session {
         }
     }
 
-    /// Follows the stream of one agent, and sets `opened` once the stream is open. The outer error comes from
-    /// `on_progress` and is final. The inner one describes why this attempt failed.
+    /// Follows the stream of one agent, and sets `opened` once the stream is open.
     async fn follow_one(
         &self,
         endpoint: &str,
         open: &impl AsyncFn(Client) -> Result<Response<Streaming<Progress>>, Status>,
         on_progress: &mut impl FnMut(&Progress) -> Result<(), Failure>,
         opened: &mut bool,
-    ) -> Result<Result<Progress, AttemptError>, Failure> {
-        let client = match self.connect(endpoint).await {
-            Ok(channel) => Client::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES),
-            Err(error) => return Ok(Err(AttemptError::NotSent(error))),
-        };
+    ) -> Result<Progress, FollowError> {
+        let client = control_client(self.connect(endpoint).await.map_err(AttemptError::NotSent)?);
         // A stream is silent during a long step, so only another request shows that its agent is gone.
-        let mut probe = client.clone();
-        let silence = async {
-            loop {
-                tokio::time::sleep(STREAM_PROBE_INTERVAL).await;
-                let answer = tokio::time::timeout(self.timeout, probe.get_cluster(GetClusterRequest {}));
-                if answer.await.is_err() {
-                    break;
-                }
-            }
-        };
-        let mut silence = Box::pin(silence);
-        let stream = match tokio::time::timeout(self.timeout, open(client)).await {
-            Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return Ok(Err(AttemptError::from_status(status))),
-            Err(_) => return Ok(Err(AttemptError::Lost(RequestError::NoResponse))),
+        let mut silence = Box::pin(self.wait_until_unresponsive(client.clone()));
+        let mut stream = match tokio::time::timeout(self.timeout, open(client)).await {
+            Ok(response) => response.map_err(AttemptError::from_status)?.into_inner(),
+            Err(_) => return Err(AttemptError::Lost(RequestError::NoResponse).into()),
         };
         *opened = true;
-        let mut stream = stream;
         loop {
             let message = tokio::select! {
                 message = stream.message() => message,
-                () = &mut silence => return Ok(Err(AttemptError::Lost(RequestError::NoResponse))),
+                () = &mut silence => return Err(AttemptError::Lost(RequestError::NoResponse).into()),
             };
-            match message {
-                Ok(Some(progress)) => {
-                    on_progress(&progress)?;
-                    if progress.outcome.is_some() {
-                        return Ok(Ok(progress));
-                    }
-                }
-                Ok(None) => {
-                    return Ok(Err(AttemptError::Lost(RequestError::StreamClosed)));
-                }
-                Err(status) => return Ok(Err(AttemptError::from_status(status))),
+            let Some(progress) = message.map_err(AttemptError::from_status)? else {
+                return Err(AttemptError::Lost(RequestError::StreamClosed).into());
+            };
+            on_progress(&progress).map_err(FollowError::Callback)?;
+            if progress.outcome.is_some() {
+                return Ok(progress);
+            }
+        }
+    }
+
+    async fn wait_until_unresponsive(&self, mut probe: Client) {
+        loop {
+            tokio::time::sleep(STREAM_PROBE_INTERVAL).await;
+            let answer = tokio::time::timeout(self.timeout, probe.get_cluster(GetClusterRequest {}));
+            if answer.await.is_err() {
+                return;
             }
         }
     }
@@ -361,6 +364,10 @@ impl Session {
     }
 }
 
+fn control_client(channel: Channel) -> Client {
+    Client::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
 /// Returns whether the agent predates the method. An agent that checks roles reserves unknown methods for other agents,
 /// in the words of its release.
 pub fn is_unknown_method(status: &Status) -> bool {
@@ -380,6 +387,19 @@ async fn with_wait_notice<T>(endpoint: &str, work: impl Future<Output = T>) -> T
             eprintln!("waiting for {endpoint} ...");
             work.await
         }
+    }
+}
+
+/// The reason why a progress stream ended without an outcome.
+enum FollowError {
+    /// The caller's `on_progress` failed, which is final.
+    Callback(Failure),
+    Attempt(AttemptError),
+}
+
+impl From<AttemptError> for FollowError {
+    fn from(error: AttemptError) -> FollowError {
+        FollowError::Attempt(error)
     }
 }
 

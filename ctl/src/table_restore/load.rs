@@ -6,7 +6,7 @@
 
 use super::archive::Archive;
 use super::psql::{Psql, SETTINGS, objects};
-use super::selection::Selection;
+use super::selection::{Definitions, Selection};
 use super::toc::{Entry, Toc};
 use super::{Report, could_not_run, succeeded};
 use crate::failure::Failure;
@@ -99,14 +99,14 @@ fn check_missing_rows(
 /// Adds the prerequisites that are `absent` from the target, or else omits links to them, such as foreign keys.
 fn adapt_to_target(selection: &mut Selection<'_>, absent: &BTreeSet<u32>, report: &mut Report) {
     let prerequisites = selection.prerequisites().into_iter().map(|entry| entry.id);
-    let (added, removed) = selection.adapt(&prerequisites.filter(|id| absent.contains(id)).collect());
-    for (omitted_link, needed) in removed {
-        let (omitted_link, needed) = (omitted_link.describe(), needed.describe());
+    let adaptation = selection.adapt(&prerequisites.filter(|id| absent.contains(id)).collect());
+    for omitted in adaptation.omitted_links {
+        let (omitted_link, needed) = (omitted.link.describe(), omitted.needed.describe());
         report.warn(format!(
             "{omitted_link} is not restored: {needed} does not exist in the target database"
         ));
     }
-    for entry in added {
+    for entry in adaptation.added_prerequisites {
         eprintln!(
             "also restoring {}, which the target database lacks",
             output::escape_control(&entry.describe())
@@ -127,9 +127,8 @@ fn run_transaction<'a>(
     let sent = write_transaction(archive, selection, rows, replaced, BufWriter::new(input));
     let exit_status = psql.wait();
     // If `psql` lost its connection or was killed after the `COMMIT` was sent, the outcome is unknown.
-    if sent.is_ok()
-        && !matches!(&exit_status, Ok(status) if status.code().is_some_and(|code| code != CONNECTION_LOST))
-    {
+    let exit_code = exit_status.as_ref().ok().and_then(|status| status.code());
+    if sent.is_ok() && matches!(exit_code, None | Some(CONNECTION_LOST)) {
         return Err(Failure::Unknown {
             message: "lost the connection to the target database".to_owned(),
             hint: "The tables were restored completely or not at all. Check them before you retry."
@@ -179,7 +178,10 @@ fn write_transaction<'a>(
     mut script: impl Write,
 ) -> Result<Vec<(&'a Entry, u64)>, Failure> {
     let toc = selection.toc;
-    let (before_rows, after_rows) = selection.definitions();
+    let Definitions {
+        before_rows,
+        after_rows,
+    } = selection.definitions();
     writeln!(script, "BEGIN;\n{SETTINGS}{}", drop_relations(toc, replaced)).map_err(psql_write_failure)?;
     append_program_output("pg_restore", archive.script(&before_rows)?, &mut script)?;
     let counts = match rows {

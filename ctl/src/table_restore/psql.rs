@@ -26,27 +26,10 @@ pub struct Psql {
 }
 
 impl Psql {
-    /// Returns the same connection to another database, whose name needs no quoting. In libpq, the last value counts.
+    /// Returns the same connection to another database, whose name needs no quoting.
     pub fn in_database(&self, name: &str) -> Psql {
-        let given = &self.connection;
-        let is_uri = given.starts_with("postgresql://") || given.starts_with("postgres://");
-        let connection = match (is_uri, given.contains(if is_uri { '?' } else { '=' })) {
-            (true, true) => format!("{given}&dbname={name}"),
-            (true, false) => format!("{given}?dbname={name}"),
-            // libpq would take the addition for the missing value.
-            (false, true)
-                if given
-                    .split_whitespace()
-                    .last()
-                    .is_some_and(|it| it.find('=') == Some(it.len() - 1)) =>
-            {
-                format!("{given}'' dbname={name}")
-            }
-            (false, true) => format!("{given} dbname={name}"),
-            (false, false) => name.to_owned(),
-        };
         Psql {
-            connection,
+            connection: with_dbname(&self.connection, name),
             ..self.clone()
         }
     }
@@ -243,6 +226,25 @@ pub(super) const SETTINGS: &str = "SET client_encoding = SQL_ASCII; SET search_p
 /// Switches to UTF-8, unless the server cannot convert the database's text. `\gset` keeps the result out of the output.
 const USE_UTF8: &str = "SELECT set_config('client_encoding', CASE WHEN getdatabaseencoding() IN ('SQL_ASCII', 'MULE_INTERNAL') \
     THEN 'SQL_ASCII' ELSE 'UTF8' END, false) AS pgctl_encoding \\gset\n";
+
+/// Makes the connection string `given` select the database `name`. In libpq, the last value counts.
+fn with_dbname(given: &str, name: &str) -> String {
+    if given.starts_with("postgresql://") || given.starts_with("postgres://") {
+        let separator = if given.contains('?') { '&' } else { '?' };
+        return format!("{given}{separator}dbname={name}");
+    }
+    let is_bare_name = !given.contains('=');
+    if is_bare_name {
+        return name.to_owned();
+    }
+    let last_word = given.split_whitespace().last();
+    let lacks_last_value = last_word.is_some_and(|word| word.find('=') == Some(word.len() - 1));
+    if lacks_last_value {
+        // libpq would take the addition for the missing value.
+        return format!("{given}'' dbname={name}");
+    }
+    format!("{given} dbname={name}")
+}
 
 fn as_json(query: &str) -> String {
     format!("SELECT row_to_json(q) FROM ({query}) q;")

@@ -24,6 +24,24 @@ pub struct Selection<'a> {
     pub(super) roots: Vec<&'a Entry>,
 }
 
+/// How [`Selection::adapt`] has changed a selection.
+pub struct Adaptation<'a> {
+    pub added_prerequisites: Vec<&'a Entry>,
+    pub omitted_links: Vec<OmittedLink<'a>>,
+}
+
+/// A link (see `LINKS`) to an absent prerequisite that cannot be created.
+pub struct OmittedLink<'a> {
+    pub link: &'a Entry,
+    pub needed: &'a Entry,
+}
+
+/// The selected definitions, in restore order.
+pub struct Definitions<'a> {
+    pub before_rows: Vec<&'a Entry>,
+    pub after_rows: Vec<&'a Entry>,
+}
+
 impl<'a> Selection<'a> {
     /// Selects `roots` with their partitions, inheritance children, and everything that is part of those.
     pub fn of(toc: &'a Toc, roots: impl IntoIterator<Item = &'a Entry>) -> Selection<'a> {
@@ -107,28 +125,38 @@ impl<'a> Selection<'a> {
     }
 
     /// Adapts the selection to a database that lacks the prerequisites whose IDs are in `absent`.
-    ///
-    /// Returns two lists: the prerequisites that were added to the selection, and the links (see `LINKS`) that were
-    /// removed from it, each paired with the absent prerequisite that it needs.
-    pub fn adapt(&mut self, absent: &BTreeSet<u32>) -> (Vec<&'a Entry>, Vec<(&'a Entry, &'a Entry)>) {
-        let is_absent = |entry: &Entry| absent.contains(&entry.id);
+    pub fn adapt(&mut self, absent: &BTreeSet<u32>) -> Adaptation<'a> {
+        let omitted_links = self.omit_broken_links(absent);
+        let added_prerequisites = self.add_prerequisites(absent);
+        Adaptation {
+            added_prerequisites,
+            omitted_links,
+        }
+    }
+
+    fn omit_broken_links(&mut self, absent: &BTreeSet<u32>) -> Vec<OmittedLink<'a>> {
         let toc = self.toc;
-        // Remove each link that needs an absent object that cannot be created.
-        let links = self
+        let mut omitted = Vec::new();
+        for link in self
             .entries()
-            .filter(|entry| LINKS.contains(&entry.kind.as_str()));
-        let removed: Vec<_> = links
-            .filter_map(|link| {
-                let mut needed = toc.dependencies(link);
-                Some((link, needed.find(|it| is_absent(it) && !can_be_created(it))?))
-            })
-            .collect();
-        for (link, _) in &removed {
-            for entry in self.with_parts(link) {
+            .filter(|entry| LINKS.contains(&entry.kind.as_str()))
+        {
+            let mut dependencies = toc.dependencies(link);
+            if let Some(needed) = dependencies.find(|it| absent.contains(&it.id) && !can_be_created(it)) {
+                omitted.push(OmittedLink { link, needed });
+            }
+        }
+        for broken in &omitted {
+            for entry in self.with_parts(broken.link) {
                 self.ids.remove(&entry.id);
             }
         }
-        // Add the absent prerequisites that can be created.
+        omitted
+    }
+
+    /// Adds the `absent` prerequisites that can be created, and returns them.
+    fn add_prerequisites(&mut self, absent: &BTreeSet<u32>) -> Vec<&'a Entry> {
+        let is_absent = |entry: &Entry| absent.contains(&entry.id);
         let mut added = self.collect_prerequisites(is_absent);
         added.retain(|entry| is_absent(entry) && can_be_created(entry));
         for entry in &added {
@@ -138,7 +166,7 @@ impl<'a> Selection<'a> {
                 .filter(|part| part.kind != "SEQUENCE OWNED BY");
             self.ids.extend(parts.map(|part| part.id));
         }
-        (added, removed)
+        added
     }
 
     /// Warnings about objects that depend on the selection and are not restored with it.
@@ -181,26 +209,32 @@ impl<'a> Selection<'a> {
         warnings
     }
 
-    /// Returns the definitions to restore before the rows, and those to restore after them, each in restore order.
-    pub fn definitions(&self) -> (Vec<&'a Entry>, Vec<&'a Entry>) {
+    pub fn definitions(&self) -> Definitions<'a> {
+        let (mut before_rows, mut after_rows) = (Vec::new(), Vec::new());
+        let (mut attachments, mut trigger_states) = (Vec::new(), Vec::new());
+        for entry in self.entries() {
+            match entry.section {
+                _ if self.attaches_to_unselected_table(entry) => attachments.push(entry),
+                Section::Data => {}
+                Section::PreData => before_rows.push(entry),
+                _ if sets_trigger_state(entry) => trigger_states.push(entry),
+                Section::PostData | Section::None => after_rows.push(entry),
+            }
+        }
         // Attach partitions to an unselected table only after their indexes are restored. Attaching to an existing
         // table creates missing indexes, which would conflict with the restored ones.
-        let (attachments, others): (Vec<_>, Vec<_>) = self.entries().partition(|entry| {
-            let mut tables = self.toc.dependencies(entry).filter(|it| it.is_table());
-            entry.kind == "TABLE ATTACH" && tables.any(|table| !self.contains(table))
-        });
-        let others = others.into_iter().filter(|entry| entry.section != Section::Data);
-        let (before, mut after): (Vec<_>, Vec<_>) =
-            others.partition(|entry| entry.section == Section::PreData);
+        after_rows.extend(attachments);
         // Attaching creates the inherited triggers, so a partition can enable or disable them only afterward.
-        let trigger_states: Vec<_> = after
-            .extract_if(.., |entry| {
-                entry.kind == "TRIGGER" && entry.definition.trim_start().starts_with("ALTER ")
-            })
-            .collect();
-        after.extend(attachments);
-        after.extend(trigger_states);
-        (before, after)
+        after_rows.extend(trigger_states);
+        Definitions {
+            before_rows,
+            after_rows,
+        }
+    }
+
+    fn attaches_to_unselected_table(&self, entry: &Entry) -> bool {
+        let mut tables = self.toc.dependencies(entry).filter(|it| it.is_table());
+        entry.kind == "TABLE ATTACH" && tables.any(|table| !self.contains(table))
     }
 
     /// The rows and the sequence values.
@@ -214,6 +248,10 @@ impl<'a> Selection<'a> {
 /// Returns whether the restore creates this kind of prerequisite if the target database lacks it.
 fn can_be_created(entry: &Entry) -> bool {
     CREATED_IF_ABSENT.contains(&entry.kind.as_str())
+}
+
+fn sets_trigger_state(entry: &Entry) -> bool {
+    entry.kind == "TRIGGER" && entry.definition.trim_start().starts_with("ALTER ")
 }
 
 /// Returns whether the table has a column of type `oid` or `lo`, which may refer to large objects.
