@@ -163,7 +163,10 @@ pub async fn usable_backups(
     for error in &damaged {
         tracing::warn!(%error, "skipping a backup");
     }
-    damaged.pop().filter(|_| found.is_empty()).map_or(Ok(found), Err)
+    match damaged.pop() {
+        Some(error) if found.is_empty() => Err(error),
+        _ => Ok(found),
+    }
 }
 
 /// Lists the backups for a run that deletes some, and the IDs of those whose metadata is damaged. With `confirms`, it
@@ -179,14 +182,31 @@ pub(crate) async fn backups_to_delete_from(
         RECHECK_INTERVAL
     };
     let (found, errors) = list_backups(repository, incarnation, max_age).await?;
-    let damaged = errors.into_iter().map(|error| match &error {
-        Error::Damaged { key, .. } => {
-            let id = key.rsplit('/').nth(1).filter(|id| incarnation.backup(id) == *key);
-            id.map(str::to_owned).ok_or(error)
-        }
-        _ => Err(error),
-    });
-    Ok((found, damaged.collect::<Result<_, _>>()?))
+    let mut damaged = BTreeSet::new();
+    for error in errors {
+        match id_of_damaged_metadata(incarnation, &error) {
+            Some(id) => damaged.insert(id),
+            None => return Err(error),
+        };
+    }
+    Ok((found, damaged))
+}
+
+/// Returns the backup's ID if `error` reports damage in a backup's metadata.
+fn id_of_damaged_metadata(incarnation: &IncarnationKey, error: &Error) -> Option<String> {
+    let Error::Damaged { key, .. } = error else {
+        return None;
+    };
+    let id = key.rsplit('/').nth(1)?;
+    (incarnation.backup(id) == *key).then(|| id.to_owned())
+}
+
+/// Removes the incarnation's backups from the cache, except for `ids`.
+fn uncache_unlisted(repository: &Repository, incarnation: &IncarnationKey, ids: &[String]) {
+    let listed_keys: BTreeSet<String> = ids.iter().map(|id| incarnation.backup(id)).collect();
+    let directory = incarnation.backups();
+    let cache = &repository.cache.backups;
+    cache.retain(|key| listed_keys.contains(key) || !key.starts_with(&directory));
 }
 
 async fn list_backups(
@@ -202,14 +222,7 @@ async fn list_backups(
     };
     // List directories, because listing objects would include every part.
     let ids = repository.store.list_dirs(&incarnation.backups()).await?;
-    let (keys, directory) = (
-        BTreeSet::from_iter(ids.iter().map(|id| incarnation.backup(id))),
-        incarnation.backups(),
-    );
-    repository
-        .cache
-        .backups
-        .retain(|key| keys.contains(key) || !key.starts_with(&directory));
+    uncache_unlisted(repository, incarnation, &ids);
     let read = |id: String| {
         let is_being_deleted = being_deleted
             .iter()

@@ -74,6 +74,41 @@ pub struct BlockReuse {
     pub temp_dir: PathBuf,
 }
 
+impl BlockReuse {
+    fn has_indexed_chain_of(&self, identity: &BackupIdentity) -> bool {
+        self.chain.last().map(|parent| &parent.id) == identity.parent.as_ref()
+            && self.chain.iter().all(|entry| entry.blocks.is_some())
+    }
+
+    fn has_blocks(&self) -> bool {
+        !self.chain.is_empty() || self.interrupted.is_some()
+    }
+
+    async fn load_blocks(
+        &self,
+        repository: &Repository,
+        identity: &BackupIdentity,
+    ) -> Result<BlockMap, Error> {
+        // A page in another node's backup can be reused if its LSN is the same. Only checksums show that both copies
+        // are intact, and pg_checksums rewrites pages without changing their LSNs.
+        let may_combine = self.follows_chain && self.checksums == Some(true);
+        let trusts_lsns = |entry: &BackupMetadata| {
+            let checksums = entry.blocks.as_ref().and_then(|blocks| blocks.checksums);
+            may_combine && entry.node != identity.node && checksums == Some(true)
+        };
+        BlockMap::load(
+            repository,
+            &identity.incarnation,
+            &self.chain,
+            self.interrupted.as_ref(),
+            trusts_lsns,
+            may_combine,
+            &self.temp_dir,
+        )
+        .await
+    }
+}
+
 /// Stores one backup in every repository.
 pub struct BackupWriter {
     identity: BackupIdentity,
@@ -112,9 +147,7 @@ impl BackupWriter {
         identity: BackupIdentity,
         reuse: BlockReuse,
     ) -> Result<BackupWriter, Error> {
-        let is_indexed = reuse.chain.last().map(|parent| &parent.id) == identity.parent.as_ref()
-            && reuse.chain.iter().all(|entry| entry.blocks.is_some());
-        if !is_indexed {
+        if !reuse.has_indexed_chain_of(&identity) {
             return Err(Error::refused(
                 format!("backup \"{}\"", identity.id),
                 Refusal::UnindexedParent,
@@ -129,28 +162,8 @@ impl BackupWriter {
             attempts::announce(&keyed, &identity).await?;
             keyed_repositories.push(keyed);
         }
-        // With a parent or an interrupted attempt, only changed blocks are stored.
-        let stored_blocks = match (repositories.first(), reuse.chain.last()) {
-            (Some(repository), parent) if parent.is_some() || reuse.interrupted.is_some() => {
-                // A page in another node's backup can be reused if its LSN is the same. Only checksums show that both
-                // copies are intact, and pg_checksums rewrites pages without changing their LSNs.
-                let may_combine = reuse.follows_chain && reuse.checksums == Some(true);
-                let trusts_lsns = |entry: &BackupMetadata| {
-                    let checksums = entry.blocks.as_ref().and_then(|blocks| blocks.checksums);
-                    may_combine && entry.node != identity.node && checksums == Some(true)
-                };
-                let (chain, interrupted) = (&reuse.chain, reuse.interrupted.as_ref());
-                let stored_blocks = BlockMap::load(
-                    repository,
-                    &identity.incarnation,
-                    chain,
-                    interrupted,
-                    trusts_lsns,
-                    may_combine,
-                    &reuse.temp_dir,
-                );
-                Some(stored_blocks.await?)
-            }
+        let stored_blocks = match repositories.first() {
+            Some(repository) if reuse.has_blocks() => Some(reuse.load_blocks(repository, &identity).await?),
             _ => None,
         };
         // A resumed backup starts with the parts of the interrupted attempt.
@@ -246,26 +259,32 @@ impl BackupWriter {
                 ..self.blocks.clone()
             }),
         };
-        // The metadata is written last, because its presence marks the backup as finished.
-        let json = serde_json::to_vec_pretty(&metadata)
+        self.publish(&metadata).await?;
+        Ok(metadata)
+    }
+
+    /// Writes the metadata to every repository, which marks the backup as finished.
+    async fn publish(&self, metadata: &BackupMetadata) -> Result<(), Error> {
+        let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
+        let json = serde_json::to_vec_pretty(metadata)
             .map_err(|error| self.stores.refused(EncodeError::Json(error)))?;
         for repository in self.stores.repositories.iter() {
             // Also check beforehand, because credentials that cannot delete could not withdraw the metadata.
-            if let Some(refusal) = self.check_concurrent_deletion(repository, &metadata).await? {
+            if let Some(refusal) = self.check_concurrent_deletion(repository, metadata).await? {
                 return Err(self.stores.refused(refusal));
             }
-            outline::write_outline(repository, incarnation, &metadata, &json).await?;
+            outline::write_outline(repository, incarnation, metadata, &json).await?;
             let key = incarnation.backup(id);
             repository
                 .create_unique(key.clone(), Kind::Backup, id, json.clone(), hash(&json))
                 .await?;
-            if let Some(refusal) = self.check_concurrent_deletion(repository, &metadata).await? {
+            if let Some(refusal) = self.check_concurrent_deletion(repository, metadata).await? {
                 repository.delete(&key).await?;
                 return Err(self.stores.refused(refusal));
             }
             attempts::withdraw(repository, &self.identity).await;
         }
-        Ok(metadata)
+        Ok(())
     }
 
     /// Returns the reason to fail if retention has begun to delete this backup or its parent. Retention creates a
@@ -277,14 +296,14 @@ impl BackupWriter {
         metadata: &BackupMetadata,
     ) -> Result<Option<Refusal>, Error> {
         let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
-        let is_being_deleted = repository.exists(&incarnation.deletion_marker(id)).await?;
+        if repository.exists(&incarnation.deletion_marker(id)).await? {
+            return Ok(Some(Refusal::DeletedAsAbandoned));
+        }
         // Without a marker, a missing first part shows that a deletion has already run.
-        let first_stored_part = metadata.parts.stored().first().map(|it| it as usize);
-        if is_being_deleted
-            || (first_stored_part.is_some()
-                && !repository
-                    .exists(&incarnation.part(id, first_stored_part.unwrap_or(0)))
-                    .await?)
+        if let Some(first_part) = metadata.parts.stored().first()
+            && !repository
+                .exists(&incarnation.part(id, first_part as usize))
+                .await?
         {
             return Ok(Some(Refusal::DeletedAsAbandoned));
         }

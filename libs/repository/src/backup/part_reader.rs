@@ -25,8 +25,21 @@ pub(crate) struct FetchedPart {
     header: Header,
     header_line: Bytes,
     key: Option<Secret>,
-    /// The fetched ranges, each with its offset in the payload.
-    pieces: Vec<(u64, Bytes)>,
+    /// The fetched ranges of the payload.
+    pieces: Vec<Piece>,
+}
+
+struct Piece {
+    offset: u64,
+    bytes: Bytes,
+}
+
+impl Piece {
+    /// Returns the bytes at the offsets `range`, if this piece has all of them.
+    fn get(&self, range: Range<u64>) -> Option<&[u8]> {
+        let start = range.start.checked_sub(self.offset)?;
+        self.bytes.get(start as usize..(range.end - self.offset) as usize)
+    }
 }
 
 /// Fetches the frames that contain `ranges`, which are in ascending order. If more than half of the frames are needed,
@@ -53,14 +66,20 @@ pub(crate) async fn fetch(
         return Err(repository.damaged(key, "part does not match the backup metadata"));
     }
     let pieces = if fetch_all {
-        vec![(0, object.slice(payload_start..))]
+        vec![Piece {
+            offset: 0,
+            bytes: object.slice(payload_start..),
+        }]
     } else {
         let reads = stored_ranges(&header, &frames)
             .into_iter()
             .map(|range| async move {
                 let in_object = payload_start as u64 + range.start..payload_start as u64 + range.end;
                 match repository.store.range(key, in_object).await? {
-                    Some(bytes) => Ok((range.start, bytes)),
+                    Some(bytes) => Ok(Piece {
+                        offset: range.start,
+                        bytes,
+                    }),
                     None => Err(repository.missing_error(key).await),
                 }
             });
@@ -142,19 +161,30 @@ impl FetchedPart {
         } = self;
         if let (Some(cipher), Some(key)) = (&header.cipher, &key) {
             for piece in &mut pieces {
-                let opened =
-                    cipher::open_range(key, &cipher.salt, &header_line, piece.0, &piece.1, header.stored);
-                let (start, plain) = opened.ok_or(Damage::Decrypt)?;
-                *piece = (start, plain.into());
+                let opened = cipher::open_range(
+                    key,
+                    &cipher.salt,
+                    &header_line,
+                    piece.offset,
+                    &piece.bytes,
+                    header.stored,
+                );
+                let (offset, plain) = opened.ok_or(Damage::Decrypt)?;
+                *piece = Piece {
+                    offset,
+                    bytes: plain.into(),
+                };
             }
         }
         let offsets = frame_offsets(&header);
         let mut content = Vec::new();
         // A part without frames was fetched as one piece, and is decompressed at once.
-        if let (None, Some((_, payload))) = (&offsets, pieces.first()) {
+        if offsets.is_none()
+            && let Some(payload) = pieces.first()
+        {
             content = header
                 .codec
-                .decompress(payload, header.bytes as usize)
+                .decompress(&payload.bytes, header.bytes as usize)
                 .map_err(Damage::Decompress)?;
         }
         Ok(PartReader {
@@ -170,8 +200,8 @@ impl FetchedPart {
 /// Decompresses the fetched frames on demand.
 pub(crate) struct PartReader {
     header: Header,
-    /// The decrypted ranges, each with its offset in the compressed content.
-    pieces: Vec<(u64, Bytes)>,
+    /// The decrypted ranges of the compressed content.
+    pieces: Vec<Piece>,
     /// The offset of each frame in the compressed content, and the end of the last. `None` if there are no frames.
     offsets: Option<Vec<u64>>,
     /// The offset of `content` in the part's uncompressed content.
@@ -183,39 +213,47 @@ pub(crate) struct PartReader {
 impl PartReader {
     /// Returns the content of `range`, which must be within a fetched range.
     pub(crate) fn read(&mut self, range: Range<u64>) -> Result<&[u8], Damage> {
-        if let Some(offsets) = &self.offsets {
+        if self.offsets.is_some() {
             let frames = frames_overlapping(&range);
-            let first_frame_start = frames.start * FRAME_BYTES as u64;
-            // Discard the frames before the range (all frames when reading backward), then decompress the missing ones.
-            let bytes_to_discard = first_frame_start
-                .checked_sub(self.start)
-                .map_or(usize::MAX, |bytes| bytes as usize);
-            self.content.drain(..bytes_to_discard.min(self.content.len()));
-            self.start = first_frame_start;
-            // Continue after the frames that `content` still holds.
-            for frame in frames.start as usize + self.content.len().div_ceil(FRAME_BYTES)..frames.end as usize
-            {
-                let (from, to) = offsets
-                    .get(frame)
-                    .zip(offsets.get(frame + 1))
-                    .ok_or(Damage::Truncated)?;
-                // Find the fetched piece that contains the frame's compressed bytes, `from..to`.
-                let mut pieces = self.pieces.iter();
-                let compressed_frame = pieces
-                    .find_map(|(at, bytes)| bytes.get(from.checked_sub(*at)? as usize..(to - at) as usize));
-                // This is the frame's decompressed size. Only the last frame can be shorter than `FRAME_BYTES`.
-                let bytes = (self.header.bytes as usize - frame * FRAME_BYTES).min(FRAME_BYTES);
-                let codec = self.header.codec;
-                codec
-                    .append_frame(
-                        compressed_frame.ok_or(Damage::Truncated)?,
-                        bytes,
-                        &mut self.content,
-                    )
-                    .map_err(Damage::Decompress)?;
+            self.move_start_to(frames.start * FRAME_BYTES as u64);
+            let first_missing = frames.start as usize + self.content.len().div_ceil(FRAME_BYTES);
+            for frame in first_missing..frames.end as usize {
+                self.decompress_frame(frame)?;
             }
         }
         let within = (range.start - self.start) as usize..(range.end - self.start) as usize;
         self.content.get(within).ok_or(Damage::Truncated)
+    }
+
+    /// Discards the content before `start`, or all content when moving backward.
+    fn move_start_to(&mut self, start: u64) {
+        match start.checked_sub(self.start) {
+            Some(distance) => {
+                self.content.drain(..(distance as usize).min(self.content.len()));
+            }
+            None => self.content.clear(),
+        }
+        self.start = start;
+    }
+
+    /// Appends frame number `frame` to `content`.
+    fn decompress_frame(&mut self, frame: usize) -> Result<(), Damage> {
+        let range = self.compressed_range(frame).ok_or(Damage::Truncated)?;
+        let compressed = self.pieces.iter().find_map(|piece| piece.get(range.clone()));
+        // Only the last frame can be shorter than `FRAME_BYTES`.
+        let frame_bytes = (self.header.bytes as usize - frame * FRAME_BYTES).min(FRAME_BYTES);
+        let codec = self.header.codec;
+        codec
+            .append_frame(
+                compressed.ok_or(Damage::Truncated)?,
+                frame_bytes,
+                &mut self.content,
+            )
+            .map_err(Damage::Decompress)
+    }
+
+    fn compressed_range(&self, frame: usize) -> Option<Range<u64>> {
+        let offsets = self.offsets.as_ref()?;
+        Some(*offsets.get(frame)?..*offsets.get(frame + 1)?)
     }
 }

@@ -91,32 +91,37 @@ impl fmt::Display for Unreliable {
 
 /// Returns the verdict on the last backup of `chain`.
 pub(super) fn verdict_on(chain: &[&BackupMetadata]) -> Option<Unreliable> {
-    let own = chain.iter().filter_map(|entry| {
-        let marked = entry.marks.first().copied().map(Objection::Marked);
-        Some((
-            entry,
-            entry
-                .damaged_pages
-                .then_some(Objection::SourceDamage)
-                .or(marked)?,
-        ))
-    });
+    let own = chain
+        .iter()
+        .filter_map(|entry| Some((entry, own_objection(entry)?)));
     let summaries = chain
         .iter()
         .zip(chain.iter().skip(1))
-        .filter_map(|(parent, child)| {
-            // The summaries cover the time since the parent, so the version at that time counts too. A packed backup was
-            // made by pgctl's own block comparison, which uses no summaries.
-            let versions = [parent.server_version, child.server_version];
-            let is_correct = child.is_packed() || versions.iter().all(|it| CORRECT_SUMMARIES.contains(it));
-            let parent = parent.id.clone();
-            (!is_correct).then_some((child, Objection::DefectiveSummaries { parent }))
-        });
+        .filter_map(|(parent, child)| Some((child, summary_objection(parent, child)?)));
     let (cause, objection) = own.chain(summaries).next()?;
     Some(Unreliable {
         backup: chain.last()?.id.clone(),
         cause: cause.id.clone(),
         objection,
+    })
+}
+
+fn own_objection(backup: &BackupMetadata) -> Option<Objection> {
+    if backup.damaged_pages {
+        return Some(Objection::SourceDamage);
+    }
+    backup.marks.first().copied().map(Objection::Marked)
+}
+
+fn summary_objection(parent: &BackupMetadata, child: &BackupMetadata) -> Option<Objection> {
+    // The summaries cover the time since the parent, so the version at that time counts too. A packed backup was made
+    // by pgctl's own block comparison, which uses no summaries.
+    let versions = [parent.server_version, child.server_version];
+    if child.is_packed() || versions.iter().all(|it| CORRECT_SUMMARIES.contains(it)) {
+        return None;
+    }
+    Some(Objection::DefectiveSummaries {
+        parent: parent.id.clone(),
     })
 }
 

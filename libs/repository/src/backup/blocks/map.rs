@@ -4,7 +4,7 @@
 //! The digests take 0.3% of the database's size, so they are kept in an unlinked temporary file.
 
 use super::BLOCK;
-use super::file_list::{self, ItemKind, SourceState};
+use super::file_list::{self, Item, ItemKind, SourceState};
 use super::index::{self, Digest, Run};
 use super::resume::InterruptedBackup;
 use crate::backup::backup_metadata::BackupMetadata;
@@ -29,8 +29,15 @@ pub(crate) struct BlockMap {
     table: File,
     /// The number of bytes allocated in `table`.
     end: u64,
-    /// The parent's files that need not be read if their stamp is still the same, and whether each is `combined`.
-    stamped: HashMap<Box<str>, (SourceState, bool)>,
+    /// The parent's files that need not be read if their stamp is still the same.
+    stamped: HashMap<Box<str>, StampedFile>,
+}
+
+/// A file as the parent backup has recorded it.
+#[derive(Debug)]
+pub(crate) struct StampedFile {
+    pub source: SourceState,
+    pub combined: bool,
 }
 
 /// The region of `table` that holds one file's digests: its byte offset and the number of digests.
@@ -62,22 +69,9 @@ impl BlockMap {
             stamped: HashMap::new(),
         };
         if let Some(parent) = chain.last() {
-            for item in file_list::read(repository, parent).await? {
-                let ItemKind::File {
-                    bytes,
-                    combined,
-                    source,
-                    ..
-                } = item.kind
-                else {
-                    continue;
-                };
-                if let Some(source) = source.filter(|_| may_combine || !combined) {
-                    map.stamped.insert(item.path.as_str().into(), (source, combined));
-                }
-                map.allocate(item.path.into(), bytes.div_ceil(BLOCK));
-            }
-            map.table.set_len(map.end).map_err(temp_file_error)?;
+            let items = file_list::read(repository, parent).await?;
+            map.allocate_parent_files(items, may_combine)
+                .map_err(temp_file_error)?;
         }
         // The chain starts with the full backup, so newer digests overwrite older ones.
         for backup in chain {
@@ -93,26 +87,51 @@ impl BlockMap {
                 }
             }
         }
-        // The files may have grown or been created since the last backup. None of these pages' LSNs is kept.
         if let Some(InterruptedBackup { id, parts, .. }) = interrupted {
             let mut indexes = index::read_all(repository, incarnation, id, parts, (0..parts.len()).collect());
             while let Some((_, runs)) = indexes.try_next().await? {
                 for run in runs {
-                    // A restore prefers these blocks to the parent's, so the file must be compared with them.
-                    map.stamped.remove(&*run.path);
-                    map.grow(&run)
-                        .and_then(|()| map.insert(&run, 0))
-                        .map_err(temp_file_error)?;
+                    map.insert_interrupted(&run).map_err(temp_file_error)?;
                 }
             }
         }
         Ok(map)
     }
 
-    /// If the file had `stamp` in the parent too, returns its checksum there, and whether it is `combined`.
-    pub(crate) fn unchanged(&self, path: &str, stamp: &str) -> Option<(u32, bool)> {
-        let (source, combined) = self.stamped.get(path)?;
-        (source.stamp == stamp).then_some((source.crc32c, *combined))
+    fn allocate_parent_files(&mut self, items: Vec<Item>, may_combine: bool) -> io::Result<()> {
+        for item in items {
+            let ItemKind::File {
+                bytes,
+                combined,
+                source,
+                ..
+            } = item.kind
+            else {
+                continue;
+            };
+            if let Some(source) = source
+                && (may_combine || !combined)
+            {
+                self.stamped
+                    .insert(item.path.as_str().into(), StampedFile { source, combined });
+            }
+            self.allocate(item.path.into(), bytes.div_ceil(BLOCK));
+        }
+        self.table.set_len(self.end)
+    }
+
+    /// Stores a run of the interrupted backup, without its LSNs.
+    fn insert_interrupted(&mut self, run: &Run) -> io::Result<()> {
+        // A restore prefers these blocks to the parent's, so the file must be compared with them.
+        self.stamped.remove(&*run.path);
+        // The file may have grown or been created since the last backup.
+        self.grow(run)?;
+        self.insert(run, 0)
+    }
+
+    /// Returns the parent's record of a file, if the file had `stamp` there too.
+    pub(crate) fn unchanged(&self, path: &str, stamp: &str) -> Option<&StampedFile> {
+        self.stamped.get(path).filter(|file| file.source.stamp == stamp)
     }
 
     /// Returns the digests of these blocks of a file. The list ends where the stored file does.

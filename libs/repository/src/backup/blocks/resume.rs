@@ -69,53 +69,69 @@ async fn resumable(
         let is_recent = listed.iter().any(|object| object.modified_ms >= since_ms);
         stored_bytes.get_or_insert_with(|| listed.iter().map(|object| object.bytes).sum());
         let keys: BTreeSet<String> = listed.into_iter().map(|object| object.key).collect();
-        // These objects can be written only once, so a backup that has any of them cannot be resumed.
-        let is_closed = [
-            incarnation.manifest(id),
-            incarnation.files(id),
-            incarnation.backup(id),
-        ]
-        .iter()
-        .any(|key| keys.contains(key));
         let is_expiring = repository.exists(&incarnation.tombstone(id)).await?
             || repository.exists(&incarnation.deletion_marker(id)).await?;
-        if !is_recent || is_closed || is_expiring {
+        if !is_recent || has_begun_to_finish(incarnation, id, &keys) || is_expiring {
             return Ok(None);
         }
-        // The key of a part ends in its number.
-        let numbers = keys
-            .iter()
-            .filter_map(|key| key.rsplit('/').next()?.parse::<usize>().ok());
-        part_count = numbers.map(|number| number + 1).fold(part_count, usize::max);
+        part_count = part_count.max(count_parts(&keys));
         listings.push(keys);
     }
     let listings = &listings;
-    let parts = stream::iter(0..part_count).map(|number| async move {
-        let keys = [incarnation.part(id, number), incarnation.index(id, number)];
-        if !listings
-            .iter()
-            .all(|listing| keys.iter().all(|key| listing.contains(key)))
-        {
-            return Ok(Part::default());
-        }
-        let content = common_header(repositories, &keys[0]).await?;
-        let index = common_header(repositories, &keys[1]).await?;
-        Ok::<_, Error>(
-            content
-                .zip(index)
-                .map_or_else(Part::default, |(content, index)| Part {
-                    bytes: content.bytes,
-                    hash: content.hash,
-                    index: Some(index.hash),
-                }),
-        )
-    });
+    let parts = stream::iter(0..part_count)
+        .map(|number| reusable_part(repositories, listings, incarnation, id, number));
     let parts: Vec<Part> = parts.buffered(CONCURRENCY).try_collect().await?;
     Ok(parts.iter().any(Part::exists).then(|| InterruptedBackup {
         id: id.to_owned(),
         parts,
         stored_bytes: stored_bytes.unwrap_or_default(),
     }))
+}
+
+/// Returns whether `keys` has one of a backup's last objects, which can be written only once.
+fn has_begun_to_finish(incarnation: &IncarnationKey, id: &str, keys: &BTreeSet<String>) -> bool {
+    [
+        incarnation.manifest(id),
+        incarnation.files(id),
+        incarnation.backup(id),
+    ]
+    .iter()
+    .any(|key| keys.contains(key))
+}
+
+/// Counts the parts up to the highest number in `keys`, including missing ones. The key of a part ends in its number.
+fn count_parts(keys: &BTreeSet<String>) -> usize {
+    keys.iter()
+        .filter_map(|key| key.rsplit('/').next()?.parse::<usize>().ok())
+        .max()
+        .map_or(0, |highest| highest + 1)
+}
+
+/// Returns an empty part unless every repository has a reusable copy of part `number` and of its index.
+async fn reusable_part(
+    repositories: &[Repository],
+    listings: &[BTreeSet<String>],
+    incarnation: &IncarnationKey,
+    id: &str,
+    number: usize,
+) -> Result<Part, Error> {
+    let (part_key, index_key) = (incarnation.part(id, number), incarnation.index(id, number));
+    let is_listed_everywhere = listings
+        .iter()
+        .all(|listing| listing.contains(&part_key) && listing.contains(&index_key));
+    if !is_listed_everywhere {
+        return Ok(Part::default());
+    }
+    let content = common_header(repositories, &part_key).await?;
+    let index = common_header(repositories, &index_key).await?;
+    let (Some(content), Some(index)) = (content, index) else {
+        return Ok(Part::default());
+    };
+    Ok(Part {
+        bytes: content.bytes,
+        hash: content.hash,
+        index: Some(index.hash),
+    })
 }
 
 /// Returns the object's header if every repository has the complete object, with the same content and under its current

@@ -63,19 +63,9 @@ impl Lister<'_> {
             if split_path(&path).is_none() {
                 continue;
             }
-            if !metadata.is_symlink() {
-                return Err(self.targets.refused(SourceError::InPlaceTablespace(path)));
-            }
-            let Some(target) = self.access("read link", &path, |link| fs::read_link(link))? else {
+            let Some(target) = self.tablespace_target(&path, &metadata)? else {
                 continue;
             };
-            if target.is_relative() {
-                return Err(self.targets.refused(SourceError::InPlaceTablespace(path)));
-            }
-            let target = self.text(target.as_os_str())?;
-            if target.len() > NAME_MAX {
-                return Err(self.targets.refused(SourceError::PathTooLong(target)));
-            }
             let location = self.access("stat", &path, |link| fs::metadata(link))?;
             locations.extend(location.map(|it| (it.dev(), it.ino())));
             version_dirs.push(format!("{path}/{}", self.tablespace_dir));
@@ -86,6 +76,28 @@ impl Lister<'_> {
         }
         self.walk(&mut listing, "", &locations)?;
         Ok(listing)
+    }
+
+    /// Validates the tablespace link at `path`, and returns its target. Returns `None` if the link has vanished.
+    fn tablespace_target(&self, path: &str, metadata: &Metadata) -> Result<Option<String>, Error> {
+        let in_place_error = || {
+            self.targets
+                .refused(SourceError::InPlaceTablespace(path.to_owned()))
+        };
+        if !metadata.is_symlink() {
+            return Err(in_place_error());
+        }
+        let Some(target) = self.access("read link", path, |link| fs::read_link(link))? else {
+            return Ok(None);
+        };
+        if target.is_relative() {
+            return Err(in_place_error());
+        }
+        let target = self.text(target.as_os_str())?;
+        if target.len() > NAME_MAX {
+            return Err(self.targets.refused(SourceError::PathTooLong(target)));
+        }
+        Ok(Some(target))
     }
 
     /// Adds `directory` and its contents. Does not enter the directories in `locations`.
@@ -109,11 +121,7 @@ impl Lister<'_> {
             if is_emptied(&path) || locations.contains(&(metadata.dev(), metadata.ino())) {
                 self.add(listing, path.clone(), EntryKind::Directory, 0)?;
                 if path == "pg_wal" {
-                    self.add(listing, format!("{path}/archive_status"), EntryKind::Directory, 0)?;
-                    self.add_timeline_history(listing)?;
-                    if self.server_version >= SUMMARIES_SINCE {
-                        self.add(listing, format!("{path}/summaries"), EntryKind::Directory, 0)?;
-                    }
+                    self.add_wal_contents(listing, &path)?;
                 }
             } else if metadata.is_dir() {
                 self.walk(listing, &path, locations)?;
@@ -124,6 +132,20 @@ impl Lister<'_> {
             } else {
                 listing.skipped.push(path);
             }
+        }
+        Ok(())
+    }
+
+    fn add_wal_contents(&self, listing: &mut Listing, wal_dir: &str) -> Result<(), Error> {
+        self.add(
+            listing,
+            format!("{wal_dir}/archive_status"),
+            EntryKind::Directory,
+            0,
+        )?;
+        self.add_timeline_history(listing)?;
+        if self.server_version >= SUMMARIES_SINCE {
+            self.add(listing, format!("{wal_dir}/summaries"), EntryKind::Directory, 0)?;
         }
         Ok(())
     }

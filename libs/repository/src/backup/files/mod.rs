@@ -34,7 +34,8 @@ use pg_formats::Lsn;
 use pg_formats::page::PageCheck;
 use pg_formats::tar_header::BLOCK_BYTES;
 use planner::Planner;
-use source_file::{REREAD_DELAYS, SourceFile};
+use source_file::{FileState, REREAD_DELAYS, SourceFile};
+use std::iter::Peekable;
 use std::num::{NonZeroU64, NonZeroUsize};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -49,6 +50,8 @@ use worker::{Piece, Worker, WorkerReport};
 const MAX_DAMAGED_PAGES: usize = 20;
 /// How often a throttled worker checks whether the backup was canceled.
 const CANCEL_POLL: Duration = Duration::from_millis(100);
+/// Two empty blocks end a tar archive.
+const END_MARKER: &[u8] = &[0; 2 * BLOCK_BYTES];
 
 /// What [`BackupWriter::copy_files`] reads, and how.
 #[derive(Debug, Clone)]
@@ -233,10 +236,7 @@ impl BackupWriter {
                     None => has_parts = false,
                 },
                 Some(report) = workers.join_next() => {
-                    let report = report.map_err(|error| self.stores.refused(error))??;
-                    all.pieces.extend(report.pieces);
-                    all.damaged_pages.extend(report.damaged_pages);
-                    all.newest_page = all.newest_page.max(report.newest_page);
+                    all.merge(report.map_err(|error| self.stores.refused(error))??);
                 }
                 uploaded = self.uploads.wait_for_one(&self.stores), if self.uploads.is_busy() => uploaded?,
             }
@@ -261,21 +261,14 @@ impl BackupWriter {
                     target: target.clone(),
                 },
                 EntryKind::File => {
-                    let first = pieces.next_if(|piece| piece.entry == position);
-                    let Some(Piece {
-                        mut crc32c,
-                        mut combined,
-                        state: Some(state),
-                        ..
-                    }) = first
+                    let Some(WholeFile {
+                        state,
+                        crc32c,
+                        combined,
+                    }) = join_pieces(&mut pieces, position)
                     else {
                         continue;
                     };
-                    while let Some(piece) = pieces.next_if(|piece| piece.entry == position) {
-                        let length = (piece.range.end - piece.range.start) as usize;
-                        crc32c = crc32c::crc32c_combine(crc32c, piece.crc32c, length);
-                        combined |= piece.combined;
-                    }
                     entry.bytes = state.bytes;
                     manifest_files.push(ManifestFile::new(
                         &entry.path,
@@ -336,36 +329,40 @@ impl BackupWriter {
             ));
             self.add_file(&mut part, path, content, modified).await?;
         }
-        let manifest = serialize_manifest(&Manifest::new(
-            self.identity.server_version,
-            self.identity.system_id,
-            files,
-            wal,
-        ));
-        let manifest = manifest
-            .map_err(|error| self.stores.refused(EncodeError::Json(error)))?
-            .into_bytes();
-        if manifest.len() > CONTENT_MAX {
+        let manifest = self.encode_manifest(files, wal)?;
+        self.end_archive(&mut part, &manifest, modified).await?;
+        self.finish(manifest, range, ended_ms).await
+    }
+
+    fn encode_manifest(&self, files: Vec<ManifestFile>, wal: &[WalRange]) -> Result<Vec<u8>, Error> {
+        let manifest = Manifest::new(self.identity.server_version, self.identity.system_id, files, wal);
+        let text =
+            serialize_manifest(&manifest).map_err(|error| self.stores.refused(EncodeError::Json(error)))?;
+        if text.len() > CONTENT_MAX {
             // The manifest is also stored as one object.
             let limit = CONTENT_MAX as u64;
             return Err(self.stores.refused(ArchiveError::ManifestTooLarge { limit }));
         }
-        // The manifest is neither indexed nor listed. Two empty blocks end a tar archive.
-        let entry = generated_entry(MANIFEST, &manifest);
+        Ok(text.into_bytes())
+    }
+
+    /// Adds the manifest, which is neither indexed nor listed, and the end marker. Then sends the last part.
+    async fn end_archive(
+        &mut self,
+        part: &mut PartBuilder,
+        manifest: &[u8],
+        modified: i64,
+    ) -> Result<(), Error> {
+        let entry = generated_entry(MANIFEST, manifest);
         let header = tar_entry::header(&entry, modified).map_err(|why| self.stores.refused(why))?;
-        for bytes in [
-            &header[..],
-            &manifest,
-            tar_entry::padding(entry.bytes),
-            &[0; 2 * BLOCK_BYTES],
-        ] {
-            self.add_framing(&mut part, bytes).await?;
+        for bytes in [&header[..], manifest, tar_entry::padding(entry.bytes), END_MARKER] {
+            self.add_framing(part, bytes).await?;
             self.bytes += bytes.len() as u64;
         }
         if !part.is_empty() {
-            self.send_part(&mut part).await?;
+            self.send_part(part).await?;
         }
-        self.finish(manifest, range, ended_ms).await
+        Ok(())
     }
 
     /// Stores, indexes and lists a file from memory.
@@ -417,6 +414,29 @@ impl BackupWriter {
             .map_err(|why| self.stores.refused(why))?;
         self.uploads.send(&self.stores, encoded).await
     }
+}
+
+/// A file whose pieces have been joined.
+struct WholeFile {
+    state: FileState,
+    crc32c: u32,
+    combined: bool,
+}
+
+/// Takes the pieces of the file at `position` from the front of the sorted `pieces`.
+fn join_pieces(pieces: &mut Peekable<impl Iterator<Item = Piece>>, position: usize) -> Option<WholeFile> {
+    let first = pieces.next_if(|piece| piece.entry == position)?;
+    let mut file = WholeFile {
+        state: first.state?,
+        crc32c: first.crc32c,
+        combined: first.combined,
+    };
+    while let Some(piece) = pieces.next_if(|piece| piece.entry == position) {
+        let length = (piece.range.end - piece.range.start) as usize;
+        file.crc32c = crc32c::crc32c_combine(file.crc32c, piece.crc32c, length);
+        file.combined |= piece.combined;
+    }
+    Some(file)
 }
 
 /// Describes a file that is stored from memory.

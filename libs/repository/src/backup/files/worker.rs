@@ -38,6 +38,14 @@ pub(super) struct WorkerReport {
     pub newest_page: Option<(Lsn, DamagedPage)>,
 }
 
+impl WorkerReport {
+    pub(super) fn merge(&mut self, other: WorkerReport) {
+        self.pieces.extend(other.pieces);
+        self.damaged_pages.extend(other.damaged_pages);
+        self.newest_page = self.newest_page.take().max(other.newest_page);
+    }
+}
+
 pub(super) struct Worker {
     job: Arc<CopyJob>,
     builder: PartBuilder,
@@ -96,48 +104,71 @@ impl Worker {
         window: &mut [u8],
     ) -> Result<(), Error> {
         let job = Arc::clone(&self.job);
-        let (path, state) = (job.entries[position].path.as_str(), &source.state);
+        let (entry, state) = (&job.entries[position], &source.state);
+        let is_first_piece = range.start == 0;
         let mut piece = Piece {
             entry: position,
             range: range.clone(),
             crc32c: 0,
             combined: false,
-            state: (range.start == 0).then(|| state.clone()),
+            state: is_first_piece.then(|| state.clone()),
         };
-        let stored = job.context.stored.as_ref().zip(state.stamp.as_deref());
-        if let Some((crc32c, combined)) = stored.and_then(|(stored, stamp)| stored.unchanged(path, stamp)) {
+        if let Some(stored) = &job.context.stored
+            && let Some(stamp) = &state.stamp
+            && let Some(in_parent) = stored.unchanged(&entry.path, stamp)
+        {
             job.meter.lock().unchanged_bytes += range.end - range.start;
-            if range.start == 0 {
+            if is_first_piece {
                 self.report.pieces.push(Piece {
                     range: 0..state.bytes,
-                    crc32c,
-                    combined,
+                    crc32c: in_parent.source.crc32c,
+                    combined: in_parent.combined,
                     ..piece
                 });
             }
             return Ok(());
         }
-        if range.start == 0 {
-            let entry = Entry {
+        let reopened = if is_first_piece {
+            let opened_entry = Entry {
                 mode: state.mode,
                 bytes: state.bytes,
-                ..job.entries[position].clone()
+                ..entry.clone()
             };
-            self.add_header(&entry, state.modified)?;
-        }
-        let reopened = (range.start > 0)
-            .then(|| source.reopen(&job.options.data_dir, path))
-            .flatten();
+            self.add_header(&opened_entry, state.modified)?;
+            None
+        } else {
+            source.reopen(&job.options.data_dir, &entry.path)
+        };
         let file = reopened.as_ref().unwrap_or(&source.file);
-        let (blocks, first_page) = (BlockSource::new(path, state.bytes), first_page(path));
-        for offset in range.clone().step_by(WINDOW_BYTES) {
-            let content = &mut window[..(range.end - offset).min(WINDOW_BYTES as u64) as usize];
+        self.copy_content(file, &entry.path, state.bytes, &mut piece, window)?;
+        if range.end == state.bytes {
+            self.builder.add_framing(tar_entry::padding(state.bytes));
+        }
+        self.report.pieces.push(piece);
+        Ok(())
+    }
+
+    /// Reads, verifies and stores the range of `piece`, and updates its `crc32c` and `combined`.
+    fn copy_content(
+        &mut self,
+        file: &File,
+        path: &str,
+        file_bytes: u64,
+        piece: &mut Piece,
+        window: &mut [u8],
+    ) -> Result<(), Error> {
+        let job = Arc::clone(&self.job);
+        let read_error = |error: io::Error| Error::file("read", &job.options.data_dir.join(path))(error);
+        let blocks = BlockSource::new(path, file_bytes);
+        let first_page = first_page(path);
+        for offset in piece.range.clone().step_by(WINDOW_BYTES) {
+            let content = &mut window[..(piece.range.end - offset).min(WINDOW_BYTES as u64) as usize];
             job.pace(content.len() as u64)?;
-            let read = read_padded(file, offset, content).and_then(|()| match first_page {
-                Some(first_page) => self.verify_pages(file, path, first_page, offset, content),
-                None => Ok(()),
-            });
-            read.map_err(|error| Error::file("read", &job.options.data_dir.join(path))(error))?;
+            read_padded(file, offset, content).map_err(read_error)?;
+            if let Some(first_page) = first_page {
+                self.verify_pages(file, path, first_page, offset, content)
+                    .map_err(read_error)?;
+            }
             piece.crc32c = crc32c::crc32c_append(piece.crc32c, content);
             if job.context.is_packed() && self.builder.room() < content.len() {
                 self.send_part(job.context.take_number())?;
@@ -146,10 +177,6 @@ impl Worker {
             piece.combined |= added.map_err(|why| self.refused(why))?;
             job.meter.lock().read_bytes += content.len() as u64;
         }
-        if range.end == state.bytes {
-            self.builder.add_framing(tar_entry::padding(state.bytes));
-        }
-        self.report.pieces.push(piece);
         Ok(())
     }
 
@@ -162,12 +189,13 @@ impl Worker {
         offset: u64,
         content: &mut [u8],
     ) -> io::Result<()> {
-        let (check, end) = (self.job.options.page_check, offset + content.len() as u64);
-        let blocks = (offset / PAGE_SIZE as u64) as u32..;
-        for (block, page) in blocks
-            .zip(content.chunks_mut(PAGE_SIZE))
-            .filter(|_| check != PageCheck::None)
-        {
+        let check = self.job.options.page_check;
+        if check == PageCheck::None {
+            return Ok(());
+        }
+        let end = offset + content.len() as u64;
+        let first_block = (offset / PAGE_SIZE as u64) as u32;
+        for (block, page) in (first_block..).zip(content.chunks_mut(PAGE_SIZE)) {
             // Each damaged page costs a pause, and further ones would change nothing.
             if self.report.damaged_pages.len() >= MAX_DAMAGED_PAGES {
                 break;
