@@ -26,6 +26,13 @@ struct Branch {
     from: Lsn,
 }
 
+/// The end of the commits on a timeline. Ordered by position first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct LastCommit {
+    at: Lsn,
+    time_us: i64,
+}
+
 /// Where a target time is, relative to the history that a recovery follows.
 #[derive(Debug, PartialEq, Eq)]
 enum TimeLocation {
@@ -55,6 +62,15 @@ impl Inventory {
     /// Returns the LSN at which the history of `current` leaves `timeline`, if `timeline` is an ancestor of `current`.
     fn fork_from(&self, timeline: TimelineId, current: TimelineId) -> Option<Lsn> {
         self.histories.get(&current)?.end_of(timeline)
+    }
+
+    /// Returns the next ancestor of `current` after `timeline`.
+    fn next_ancestor(&self, timeline: TimelineId, current: TimelineId) -> Option<TimelineId> {
+        let switches = &self.histories.get(&current)?.switches;
+        switches
+            .iter()
+            .map(|switch| switch.timeline)
+            .find(|later| *later > timeline)
     }
 
     /// Returns the archived segments of `branch`, in ascending order.
@@ -99,7 +115,6 @@ pub(crate) async fn check_timeline(
     request: &RestoreRequest<'_>,
     progress: &(dyn Fn(&str) + Sync),
 ) -> Result<Option<TimelineNote>, PlanError> {
-    let requested_backup = request.named_backup(backups);
     let Some(current) = request.followed_timeline(backups, inventory) else {
         return Ok(None);
     };
@@ -108,8 +123,6 @@ pub(crate) async fn check_timeline(
         inventory,
         current,
     };
-    let unreadable = |error: Error| PlanError::TimelineUnread(error.to_string());
-    // The second element is the timeline that the operator has chosen, if any.
     match (request.target, request.timeline) {
         (RecoveryTarget::Time(time), None) => match search.locate_time(*time).await.map_err(unreadable)? {
             TimeLocation::InHistory(note) => Ok(note),
@@ -128,37 +141,12 @@ pub(crate) async fn check_timeline(
         // These targets fit any history, and for the others, an explicit timeline leaves no doubt.
         (RecoveryTarget::Latest | RecoveryTarget::Immediate, _) | (_, Some(_)) => Ok(None),
         // An LSN, a transaction ID or a restore point, without a chosen timeline.
-        (target, None) => {
-            let mut abandoned = search
-                .abandoned_timelines_containing(target)
-                .await
-                .map_err(unreadable)?;
-            abandoned.retain(|timeline| {
-                requested_backup.is_none_or(|backup| backup.can_reach(inventory, *timeline))
-            });
-            // Only a restore point name can select an abandoned timeline. The current timeline will use each LSN and
-            // transaction ID too, perhaps in WAL that is not archived yet.
-            if let (RecoveryTarget::Name(_), &[timeline]) = (target, abandoned.as_slice()) {
-                let in_history = RestoreRequest {
-                    backup: None,
-                    timeline: Some(current),
-                    ..*request
-                };
-                let found = locate(read, backups, inventory, &in_history, progress)
-                    .await
-                    .map_err(unreadable)?;
-                // `found.at` is the position of the restore point, if the current history has one of that name. If it
-                // has none, the name can only mean the abandoned timeline.
-                if found.is_none_or(|(found, _)| found.at.is_none()) {
-                    return Ok(Some(TimelineNote::Abandoned { timeline }));
-                }
-            }
-            if abandoned.is_empty() {
-                return Ok(None);
-            }
-            Err(Ambiguous::Target { abandoned, current }.into())
-        }
+        (_, None) => search.check_ambiguous_target(backups, request, progress).await,
     }
+}
+
+fn unreadable(error: Error) -> PlanError {
+    PlanError::TimelineUnread(error.to_string())
 }
 
 /// Searches the archived WAL of the timelines. Times are in Unix microseconds.
@@ -171,6 +159,43 @@ struct BranchSearch<'a, 'r> {
 }
 
 impl BranchSearch<'_, '_> {
+    /// Checks a target that can occur on several timelines.
+    async fn check_ambiguous_target(
+        &self,
+        backups: &[BackupMetadata],
+        request: &RestoreRequest<'_>,
+        progress: &(dyn Fn(&str) + Sync),
+    ) -> Result<Option<TimelineNote>, PlanError> {
+        let (inventory, current) = (self.inventory, self.current);
+        let mut abandoned = self
+            .abandoned_timelines_containing(request.target)
+            .await
+            .map_err(unreadable)?;
+        if let Some(backup) = request.named_backup(backups) {
+            abandoned.retain(|timeline| backup.can_reach(inventory, *timeline));
+        }
+        if abandoned.is_empty() {
+            return Ok(None);
+        }
+        // Only a restore point name can select an abandoned timeline. The current timeline will use each LSN and
+        // transaction ID too, perhaps in WAL that is not archived yet.
+        if let (RecoveryTarget::Name(_), &[timeline]) = (request.target, abandoned.as_slice()) {
+            let in_history = RestoreRequest {
+                backup: None,
+                timeline: Some(current),
+                ..*request
+            };
+            let found = locate(self.read, backups, inventory, &in_history, progress)
+                .await
+                .map_err(unreadable)?;
+            let history_has_name = found.is_some_and(|(location, _)| location.at.is_some());
+            if !history_has_name {
+                return Ok(Some(TimelineNote::Abandoned { timeline }));
+            }
+        }
+        Err(Ambiguous::Target { abandoned, current }.into())
+    }
+
     /// Returns the first result that `visit` yields for a record of `branch`.
     async fn find<T>(
         &self,
@@ -183,16 +208,17 @@ impl BranchSearch<'_, '_> {
     }
 
     /// The position of the last commit, and the latest commit time in its segment.
-    async fn last_commit(&self, branch: Branch) -> Result<Option<(Lsn, i64)>, Error> {
+    async fn last_commit(&self, branch: Branch) -> Result<Option<LastCommit>, Error> {
         let segments = self.inventory.segments_of(branch);
-        let mut last: Option<(Lsn, i64)> = None;
+        let mut last: Option<LastCommit> = None;
         // Search backward, and stop at the first segment that has a commit. `visit` returns `None` to see all records.
         for first in (0..segments.len()).rev() {
             // A record can end in the next segment.
             let pair = segments[first..].iter().take(2).copied().collect();
             let visit = |at: Lsn, record: &[u8]| {
                 let time = commit_time(record).filter(|_| at >= branch.from)?;
-                last = Some((at, last.map_or(time, |(_, latest)| latest.max(time))));
+                let time_us = last.map_or(time, |earlier| earlier.time_us.max(time));
+                last = Some(LastCommit { at, time_us });
                 None::<()>
             };
             find_record(self.read, pair, self.inventory.segment_bytes, visit).await?;
@@ -201,6 +227,33 @@ impl BranchSearch<'_, '_> {
             }
         }
         Ok(last)
+    }
+
+    /// The next timeline begins with a copy of the segment that contains the `fork` from `timeline`. That copy may be
+    /// the only one archived. Returns its last commit before the fork.
+    async fn last_commit_in_fork_copy(
+        &self,
+        timeline: TimelineId,
+        fork: Lsn,
+    ) -> Result<Option<LastCommit>, Error> {
+        let inventory = self.inventory;
+        let number = inventory.segment_number(fork);
+        let Some((child_timeline, _)) = inventory.fork_segment_copy(timeline, number) else {
+            return Ok(None);
+        };
+        let segments = vec![Segment::numbered(child_timeline, number, inventory.segment_bytes)];
+        let mut last: Option<LastCommit> = None;
+        let visit = |at: Lsn, record: &[u8]| {
+            let time_us = commit_time(record).filter(|_| at < fork)?;
+            last = last.max(Some(LastCommit { at, time_us }));
+            None::<()>
+        };
+        find_record(self.read, segments, inventory.segment_bytes, visit).await?;
+        Ok(last)
+    }
+
+    async fn first_commit_time(&self, branch: Branch) -> Result<Option<i64>, Error> {
+        self.find(branch, |_, record| commit_time(record)).await
     }
 
     /// The timeline that the cluster was on at `time`: the highest one with a commit up to then.
@@ -217,9 +270,7 @@ impl BranchSearch<'_, '_> {
             {
                 return Ok(Some(*timeline));
             }
-            let first = self.find(inventory.branch_since_fork(*timeline), |_, record| {
-                commit_time(record)
-            });
+            let first = self.first_commit_time(inventory.branch_since_fork(*timeline));
             if first.await?.is_some_and(|first| first <= time) {
                 return Ok(Some(*timeline));
             }
@@ -237,63 +288,46 @@ impl BranchSearch<'_, '_> {
         else {
             return Ok(TimeLocation::InHistory(None));
         };
-        let branch = inventory.branch_since_fork(timeline);
-        let fork = inventory.fork_from(timeline, current);
-        // The cluster was on another timeline. Whether that matters depends on its last commit (an LSN and a time).
-        let mut last_commit = self.last_commit(branch).await?;
+        // The cluster was on another timeline. Whether that matters depends on its last commit.
+        let mut last_commit = self.last_commit(inventory.branch_since_fork(timeline)).await?;
         // If the timeline is an ancestor of `current`, its WAL up to the fork is still in the history.
-        if let Some(fork) = fork {
-            // The next timeline begins with a copy of the segment that contains the fork. That copy may be the only one
-            // archived.
-            let number = inventory.segment_number(fork);
-            if let Some((child_timeline, _)) = inventory.fork_segment_copy(timeline, number) {
-                let segments = vec![Segment::numbered(child_timeline, number, inventory.segment_bytes)];
-                let visit = |at: Lsn, record: &[u8]| {
-                    let time = commit_time(record).filter(|_| at < fork)?;
-                    last_commit = last_commit.max(Some((at, time)));
-                    None::<()>
-                };
-                find_record(self.read, segments, inventory.segment_bytes, visit).await?;
-            }
-            // No archived commit follows the fork, so none was abandoned.
-            if last_commit.is_none_or(|(at, _)| at < fork) {
-                // A following timeline without a segment of its own may have had the commits up to `time`.
-                let switches = inventory
-                    .histories
-                    .get(&current)
-                    .into_iter()
-                    .flat_map(|it| &it.switches);
-                let next = switches
-                    .map(|switch| switch.timeline)
-                    .find(|later| *later > timeline);
-                let is_certain = next.is_none_or(|next| inventory.segments.contains_key(&next));
-                let commit_before_target =
-                    last_commit.filter(|(_, last_commit_us)| is_certain && *last_commit_us <= time);
-                let note = commit_before_target.map(|(_, last_commit_us)| TimelineNote::AfterEnd {
-                    timeline,
-                    last_commit_us,
-                });
+        if let Some(fork) = inventory.fork_from(timeline, current) {
+            let in_fork_copy = self.last_commit_in_fork_copy(timeline, fork).await?;
+            last_commit = last_commit.max(in_fork_copy);
+            let has_abandoned_commit = last_commit.is_some_and(|last| last.at >= fork);
+            if !has_abandoned_commit {
+                let note = last_commit.and_then(|last| self.after_end_note(timeline, last, time));
                 return Ok(TimeLocation::InHistory(note));
             }
             // The target is also in the history if it precedes the first abandoned commit.
-            let first_abandoned_commit =
-                self.find(Branch { timeline, from: fork }, |_, record| commit_time(record));
-            if first_abandoned_commit.await?.is_some_and(|first| first > time) {
+            let first_abandoned = self.first_commit_time(Branch { timeline, from: fork }).await?;
+            if first_abandoned.is_some_and(|first| first > time) {
                 return Ok(TimeLocation::InHistory(None));
             }
         }
         // The time is on an abandoned branch. If it is after that branch's last commit, the intent is unclear.
         Ok(match last_commit {
-            Some((last_commit, last_commit_us)) if last_commit_us < time => TimeLocation::AfterLastCommit(
+            Some(last) if last.time_us < time => TimeLocation::AfterLastCommit(
                 timeline,
                 Ambiguous::AfterEnd {
                     timeline,
-                    last: last_commit,
-                    last_commit_us,
+                    last: last.at,
+                    last_commit_us: last.time_us,
                     current,
                 },
             ),
             _ => TimeLocation::Abandoned(timeline),
+        })
+    }
+
+    /// Returns a warning if the ancestor `timeline` is known to have had the last commit up to `time`.
+    fn after_end_note(&self, timeline: TimelineId, last: LastCommit, time: i64) -> Option<TimelineNote> {
+        // A following timeline without a segment of its own may have had the commits up to `time`.
+        let next = self.inventory.next_ancestor(timeline, self.current);
+        let is_certain = next.is_none_or(|next| self.inventory.segments.contains_key(&next));
+        (is_certain && last.time_us <= time).then_some(TimelineNote::AfterEnd {
+            timeline,
+            last_commit_us: last.time_us,
         })
     }
 

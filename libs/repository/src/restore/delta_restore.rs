@@ -8,13 +8,13 @@
 //! A `TablespaceMapping` assigns the location `to` to the tablespace `oid`. The `os_account` functions access files
 //! with the permissions of the database's operating system account.
 
-use crate::error::{DestinationError, FileError, TablespaceError};
+use crate::error::{DestinationError, FileError, TablespaceError, ignore_not_found};
 use crate::restore::tablespaces::{self, TablespaceMapping};
 use nix::fcntl::{Flock, FlockArg};
 use pg_formats::SystemId;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 pub(crate) const CONTROL_FILE: &str = "global/pg_control";
@@ -97,21 +97,7 @@ pub(crate) fn check(
     }
     reject_links(data_dir, &data_dir.join(tablespaces::PG_TBLSPC))?;
     check_tablespaces(data_dir, mappings)?;
-    let (control, marker_path) = (data_dir.join(CONTROL_FILE), data_dir.join(RESTORE_MARKER));
-    // The control file starts with the system identifier. After an interrupted restore, the marker has it instead.
-    let found = match os_account::managed::read(&control) {
-        Ok(bytes) => bytes
-            .first_chunk()
-            .map(|first| SystemId(u64::from_le_bytes(*first))),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            os_account::managed::read_to_string(&marker_path)
-                .ok()
-                .and_then(|text| text.trim().parse().ok())
-                .map(SystemId)
-        }
-        Err(error) => return Err(FileError::at(&control)(error).into()),
-    };
-    match found {
+    match read_system_id(data_dir)? {
         Some(found) if found == system_id => Ok(()),
         Some(found) => Err(DestinationError::OtherSystem {
             found,
@@ -121,6 +107,19 @@ pub(crate) fn check(
     }
 }
 
+/// The control file starts with the system identifier. After an interrupted restore, the marker has it instead.
+fn read_system_id(data_dir: &Path) -> Result<Option<SystemId>, FileError> {
+    let control = data_dir.join(CONTROL_FILE);
+    let content = ignore_not_found(os_account::managed::read(&control)).map_err(FileError::at(&control))?;
+    if let Some(bytes) = content {
+        return Ok(bytes
+            .first_chunk()
+            .map(|first| SystemId(u64::from_le_bytes(*first))));
+    }
+    let marker = os_account::managed::read_to_string(data_dir.join(RESTORE_MARKER)).ok();
+    Ok(marker.and_then(|text| text.trim().parse().ok()).map(SystemId))
+}
+
 /// Locks a directory that has passed [`check`], and removes its control file, so that no server can start on it until
 /// the restore is complete.
 pub(crate) fn prepare(
@@ -128,27 +127,34 @@ pub(crate) fn prepare(
     system_id: SystemId,
     mappings: &[TablespaceMapping],
 ) -> Result<Flock<File>, DestinationError> {
-    let control = data_dir.join(CONTROL_FILE);
     let lock = begin(data_dir, system_id)?;
-    match os_account::remove_file(&control) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(FileError::at(&control)(error).into());
-        }
-        Err(_) => {}
-        // Otherwise a power loss could leave the old control file with new pages.
-        Ok(()) => flush_directory(control.parent().unwrap_or(data_dir))?,
-    }
-    // Remove the tablespace links that do not already point to their mapped location. Leave their targets alone,
-    // because those may belong to another server.
-    for (link, _) in tablespace_links(data_dir) {
-        if !mappings
-            .iter()
-            .any(|mapping| link == link_path(data_dir, mapping) && is_linked(data_dir, mapping))
-        {
-            os_account::remove_file(&link).map_err(FileError::at(&link))?;
-        }
-    }
+    remove_control_file(data_dir)?;
+    remove_outdated_links(data_dir, mappings)?;
     Ok(lock)
+}
+
+fn remove_control_file(data_dir: &Path) -> Result<(), FileError> {
+    let control = data_dir.join(CONTROL_FILE);
+    match os_account::remove_file(&control) {
+        // Otherwise a power loss could leave the old control file with new pages.
+        Ok(()) => flush_directory(control.parent().unwrap_or(data_dir)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(FileError::at(&control)(error)),
+    }
+}
+
+/// Removes the tablespace links that do not already point to their mapped location. Leaves their targets alone, because
+/// those may belong to another server.
+fn remove_outdated_links(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<(), FileError> {
+    for link in tablespace_links(data_dir) {
+        let is_current = mappings
+            .iter()
+            .any(|mapping| link.path == link_path(data_dir, mapping) && is_linked(data_dir, mapping));
+        if !is_current {
+            os_account::remove_file(&link.path).map_err(FileError::at(&link.path))?;
+        }
+    }
+    Ok(())
 }
 
 /// Marks the directory as an unfinished restore. The returned lock excludes concurrent restores.
@@ -200,15 +206,24 @@ pub(crate) fn is_linked(data_dir: &Path, mapping: &TablespaceMapping) -> bool {
     target.is_ok_and(|target| mapping.to.canonicalize().is_ok_and(|to| to == target))
 }
 
-/// Returns each link in `pg_tblspc`, with its target if that exists.
-fn tablespace_links(data_dir: &Path) -> Vec<(PathBuf, Option<PathBuf>)> {
+/// A link in `pg_tblspc`.
+struct TablespaceLink {
+    path: PathBuf,
+    /// `None` if the target does not exist.
+    target: Option<PathBuf>,
+}
+
+fn tablespace_links(data_dir: &Path) -> Vec<TablespaceLink> {
     let entries = fs::read_dir(data_dir.join(tablespaces::PG_TBLSPC))
         .into_iter()
         .flatten()
         .flatten();
     let links = entries.map(|entry| entry.path()).filter(|path| path.is_symlink());
     links
-        .map(|link| (link.clone(), link.canonicalize().ok()))
+        .map(|path| TablespaceLink {
+            target: path.canonicalize().ok(),
+            path,
+        })
         .collect()
 }
 
@@ -222,11 +237,7 @@ fn check_tablespaces(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<
     tablespaces::check(data_dir, &new)?;
     for mapping in linked {
         let location = mapping.to.canonicalize().ok();
-        let links_to_location = |cwd: &Path| {
-            tablespace_links(cwd)
-                .iter()
-                .any(|(_, target)| *target == location)
-        };
+        let links_to_location = |cwd: &Path| tablespace_links(cwd).iter().any(|link| link.target == location);
         if let Some(pid) = find_process_by_cwd(links_to_location) {
             return Err(TablespaceError::InUse {
                 oid: mapping.oid,
@@ -290,20 +301,20 @@ fn reject_links(dir: &Path, allowed: &Path) -> Result<(), DestinationError> {
             reject_links(&entry.path(), allowed)?;
         }
         // An interrupted recovery leaves links to prefetched segments, which a restore only deletes.
-        let is_wal = || {
-            entry
-                .path()
-                .ancestors()
-                .any(|it| it.parent() == allowed.parent() && is_wal_dir(it))
-        };
         if kind.is_file()
-            && std::os::unix::fs::MetadataExt::nlink(&entry.metadata().map_err(failed)?) > 1
-            && !is_wal()
+            && entry.metadata().map_err(failed)?.nlink() > 1
+            && !is_in_wal_dir(&entry.path(), allowed.parent())
         {
             return Err(DestinationError::HardLink(entry.path()));
         }
     }
     Ok(())
+}
+
+/// Returns whether `path` is below a WAL directory of `data_dir`, which is `None` within a tablespace.
+fn is_in_wal_dir(path: &Path, data_dir: Option<&Path>) -> bool {
+    path.ancestors()
+        .any(|it| it.parent() == data_dir && is_wal_dir(it))
 }
 
 fn is_wal_dir(path: &Path) -> bool {
