@@ -123,16 +123,16 @@ async fn check_source_key(
     source: &[ListedObject],
 ) -> Result<(), Error> {
     let dir = format!("{}/", incarnation.keys());
-    let data_key_name = source
+    let last_data_key = source
         .iter()
         .rev()
         .find_map(|listed| listed.key.strip_prefix(&dir));
-    match data_key_name {
-        Some(name) => match from.data_key(&incarnation.key(name), name).await {
-            Err(error @ Error::Key { .. }) => Err(error),
-            _ => Ok(()),
-        },
-        None => Ok(()),
+    let Some(name) = last_data_key else {
+        return Ok(());
+    };
+    match from.data_key(&incarnation.key(name), name).await {
+        Err(error @ Error::Key { .. }) => Err(error),
+        _ => Ok(()),
     }
 }
 
@@ -244,19 +244,27 @@ fn segment_position(key: &str) -> &str {
 fn chains_newest_first(backups: &[BackupMetadata]) -> Vec<Vec<&BackupMetadata>> {
     let mut chains: BTreeMap<(i64, &str), Vec<&BackupMetadata>> = BTreeMap::new();
     for backup in backups {
-        let mut chain_start = backup;
-        // Follow the parent links to the start of the chain. The bound guards against a cycle.
-        for _ in backups {
-            let parent = chain_start.parent.as_deref();
-            match backups.iter().find(|other| Some(other.id.as_str()) == parent) {
-                Some(parent) => chain_start = parent,
-                None => break,
-            }
-        }
-        let chain = chains.entry((chain_start.ended_ms, &chain_start.id)).or_default();
+        let start = chain_start(backups, backup);
+        let chain = chains.entry((start.ended_ms, &start.id)).or_default();
         chain.push(backup);
     }
     chains.into_values().rev().collect()
+}
+
+/// Returns the oldest ancestor of `backup` among `backups`, or `backup` itself.
+fn chain_start<'a>(backups: &'a [BackupMetadata], backup: &'a BackupMetadata) -> &'a BackupMetadata {
+    let mut start = backup;
+    // The bound guards against a cycle.
+    for _ in backups {
+        match backups
+            .iter()
+            .find(|other| Some(&other.id) == start.parent.as_ref())
+        {
+            Some(parent) => start = parent,
+            None => break,
+        }
+    }
+    start
 }
 
 /// Returns whether an error affects only one object, so that the copy can continue.
@@ -329,7 +337,10 @@ impl CopyRoute<'_> {
                 .create_hashed(key.to_owned(), kind, &name, header.about, content, known_hash)
                 .await?;
         }
-        // Read the header back to verify the write.
+        self.verify_write(writer, key, &hash).await
+    }
+
+    async fn verify_write(self, writer: &Repository, key: &str, hash: &str) -> Result<(), Error> {
         match writer.header(key).await {
             Ok(existing) if existing.hash == hash => Ok(()),
             Ok(_) => {
@@ -422,21 +433,7 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
         if !self.copy_content(&encrypting_writer, &key, content).await? {
             return Ok(());
         }
-        // Copy the pins, and only then publish the metadata. An empty pin name gives the prefix of this backup's pins.
-        let pin_prefix = incarnation.pin(id, "");
-        let pins: Vec<String> = self
-            .sizes
-            .keys()
-            .filter(|key| key.starts_with(&pin_prefix))
-            .map(|key| (*key).to_owned())
-            .collect();
-        for pin in pins {
-            match route.copy_object(&encrypting_writer, &pin, None).await {
-                // The pin was removed meanwhile.
-                Err(error) if error.is_missing() => {}
-                result => result?,
-            }
-        }
+        self.copy_pins(&encrypting_writer, id).await?;
         for mark in &backup.marks {
             // The copied objects have been verified on the way, but that does not refute the other checks.
             crate::set_mark(route.to, incarnation, id, *mark, true).await?;
@@ -449,6 +446,25 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
                 &key,
                 "retention is deleting the remains of an earlier copy; repeat the copy",
             );
+        }
+        Ok(())
+    }
+
+    async fn copy_pins(&mut self, writer: &Repository, backup_id: &str) -> Result<(), Error> {
+        // An empty pin name gives the prefix of this backup's pins.
+        let pin_prefix = self.incarnation.pin(backup_id, "");
+        let pins: Vec<String> = self
+            .sizes
+            .keys()
+            .filter(|key| key.starts_with(&pin_prefix))
+            .map(|key| (*key).to_owned())
+            .collect();
+        for pin in pins {
+            match self.route.copy_object(writer, &pin, None).await {
+                // The pin was removed meanwhile.
+                Err(error) if error.is_missing() => {}
+                result => result?,
+            }
         }
         Ok(())
     }

@@ -76,34 +76,35 @@ pub(crate) async fn marks(
     repository: &Repository,
     incarnation: &IncarnationKey,
 ) -> Result<Vec<DamageMark>, Error> {
-    let check = |listed: ListedObject| async move {
-        let name = listed
-            .key
-            .strip_prefix(&directory(incarnation))
-            .and_then(|it| it.rsplit_once('@'));
-        let (object, damage) = match name {
-            Some((relative, name)) => (
-                repository.store.head(&format!("{incarnation}{relative}")).await?,
-                Damage::of_mark(name),
-            ),
-            None => (None, Damage::Total),
-        };
-        let mut object = object.filter(|it| mark_of(incarnation, it, damage).as_ref() == Some(&listed.key));
-        if object.is_some() && repository.is_canceled(&listed.key).await {
-            object = None;
-        }
-        Ok(DamageMark {
-            key: listed.key,
-            object: object.map(|it| it.key),
-            damage,
-        })
-    };
     let listed = repository.list(&directory(incarnation)).await?;
-    let checks = futures::stream::iter(listed).map(check);
+    let checks = futures::stream::iter(listed).map(|listed| read_mark(repository, incarnation, listed.key));
     checks
         .buffered(crate::wal::listing::CONCURRENCY)
         .try_collect()
         .await
+}
+
+async fn read_mark(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    key: String,
+) -> Result<DamageMark, Error> {
+    let path = key.strip_prefix(&directory(incarnation));
+    let Some((relative, name)) = path.and_then(|path| path.rsplit_once('@')) else {
+        return Ok(DamageMark {
+            key,
+            object: None,
+            damage: Damage::Total,
+        });
+    };
+    let damage = Damage::of_mark(name);
+    let stored = repository.store.head(&format!("{incarnation}{relative}")).await?;
+    let unchanged = stored.filter(|it| mark_of(incarnation, it, damage).as_ref() == Some(&key));
+    let mut object = unchanged.map(|it| it.key);
+    if object.is_some() && repository.is_canceled(&key).await {
+        object = None;
+    }
+    Ok(DamageMark { key, object, damage })
 }
 
 /// Returns the keys of the objects that are known to be damaged.
@@ -165,17 +166,15 @@ impl Repository {
                     tracing::debug!(key, %error, "could not record that the backup is incomplete");
                 }
             }
-            _ if self.fails_alone(key, error).await => {
-                if let Ok(Some(object)) = self
-                    .store
-                    .with_retry_time(std::time::Duration::ZERO)
-                    .head(key)
-                    .await
-                {
-                    let _ = self.mark_damaged(&object, Damage::Total).await;
-                }
-            }
+            _ if self.fails_alone(key, error).await => self.try_mark_damaged(key).await,
             _ => {}
+        }
+    }
+
+    async fn try_mark_damaged(&self, key: &str) {
+        let store = self.store.with_retry_time(std::time::Duration::ZERO);
+        if let Ok(Some(object)) = store.head(key).await {
+            let _ = self.mark_damaged(&object, Damage::Total).await;
         }
     }
 

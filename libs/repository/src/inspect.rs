@@ -52,6 +52,27 @@ pub struct IncarnationSummary {
     pub newest_ms: Option<i64>,
 }
 
+impl IncarnationSummary {
+    /// Counts an object of the directory `dir`.
+    async fn add(&mut self, store: &Store, dir: &str, listed: &ListedObject) -> Result<(), Error> {
+        self.heaps.entry(dir.to_owned()).or_default().add(listed);
+        let written_ms = listed.modified_ms;
+        self.oldest_ms = Some(self.oldest_ms.unwrap_or(written_ms).min(written_ms));
+        self.newest_ms = Some(self.newest_ms.unwrap_or(written_ms).max(written_ms));
+        // The listing is sorted, so the current owner comes last.
+        if dir == "owners" {
+            let owner = read_plain::<Owner>(store, &listed.key).await?;
+            self.owner = Some(owner.map_or_else(|| "damaged".to_owned(), |it| it.cluster_id));
+        }
+        if dir == "keys" {
+            let data_key = read_plain::<WrappedKey>(store, &listed.key).await?;
+            let wrapping_key_id = data_key.map_or_else(|| "damaged".to_owned(), |key| key.by);
+            *self.keys.entry(wrapping_key_id).or_default() += 1;
+        }
+        Ok(())
+    }
+}
+
 /// A summary of the content of a repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct RepositorySummary {
@@ -91,6 +112,30 @@ const INCARNATION_DIRS: [&str; 18] = [
     "given-up",
 ];
 
+enum ObjectClass<'a> {
+    /// The repository marker, a write probe, the ballast (reserved space) or one of two per-incarnation records.
+    Bookkeeping,
+    InDirectory {
+        cluster: &'a str,
+        incarnation: &'a str,
+        dir: &'a str,
+    },
+    Unrecognized,
+}
+
+fn classify(key: &str) -> ObjectClass<'_> {
+    let components: Vec<&str> = key.split('/').collect();
+    match components[..] {
+        [MARKER] | ["probe" | BALLAST, _] | [_, _, "encryption" | "successor"] => ObjectClass::Bookkeeping,
+        [cluster, incarnation, dir, _, ..] if INCARNATION_DIRS.contains(&dir) => ObjectClass::InDirectory {
+            cluster,
+            incarnation,
+            dir,
+        },
+        _ => ObjectClass::Unrecognized,
+    }
+}
+
 /// Lists and summarizes all objects. Needs neither the repository marker nor the key.
 pub async fn inspect(config: &RepositoryConfig) -> Result<RepositorySummary, Error> {
     let store = Store::connect(config).await?;
@@ -106,41 +151,27 @@ pub async fn inspect(config: &RepositoryConfig) -> Result<RepositorySummary, Err
         .map(|key| key.id());
     let mut incarnations: BTreeMap<(String, String), IncarnationSummary> = BTreeMap::new();
     for listed in store.list("").await? {
-        // Keys have the form `cluster/incarnation/directory/...`. The first arm skips pgctl's other objects: the marker
-        // with the repository's ID, write probes, the ballast (reserved space) and two per-incarnation records.
-        let components: Vec<&str> = listed.key.split('/').collect();
-        let (cluster, incarnation, dir) = match components.as_slice() {
-            [MARKER] | ["probe" | BALLAST, _] | [_, _, "encryption" | "successor"] => continue,
-            [cluster, incarnation, dir, _, ..] => (*cluster, *incarnation, *dir),
-            _ => ("", "", ""),
-        };
-        if !INCARNATION_DIRS.contains(&dir) {
-            if summary.strange.len() < MAX_UNKNOWN_KEYS {
-                summary.strange.push(listed.key);
+        match classify(&listed.key) {
+            ObjectClass::Bookkeeping => {}
+            ObjectClass::Unrecognized => {
+                if summary.strange.len() < MAX_UNKNOWN_KEYS {
+                    summary.strange.push(listed.key.clone());
+                }
             }
-            continue;
-        }
-        let entry = incarnations
-            .entry((cluster.to_owned(), incarnation.to_owned()))
-            .or_insert_with(|| IncarnationSummary {
-                cluster: cluster.to_owned(),
-                incarnation: incarnation.to_owned(),
-                ..IncarnationSummary::default()
-            });
-        entry.heaps.entry(dir.to_owned()).or_default().add(&listed);
-        let written_ms = listed.modified_ms;
-        entry.oldest_ms = Some(entry.oldest_ms.unwrap_or(written_ms).min(written_ms));
-        entry.newest_ms = Some(entry.newest_ms.unwrap_or(written_ms).max(written_ms));
-        // The listing is sorted, so the current owner comes last.
-        if dir == "owners" {
-            let owner = read_plain::<Owner>(&store, &listed.key).await?;
-            entry.owner = Some(owner.map_or_else(|| "damaged".to_owned(), |it| it.cluster_id));
-        }
-        if dir == "keys" {
-            let wrapping_key_id = read_plain::<WrappedKey>(&store, &listed.key)
-                .await?
-                .map_or_else(|| "damaged".to_owned(), |key| key.by);
-            *entry.keys.entry(wrapping_key_id).or_default() += 1;
+            ObjectClass::InDirectory {
+                cluster,
+                incarnation,
+                dir,
+            } => {
+                let entry = incarnations
+                    .entry((cluster.to_owned(), incarnation.to_owned()))
+                    .or_insert_with(|| IncarnationSummary {
+                        cluster: cluster.to_owned(),
+                        incarnation: incarnation.to_owned(),
+                        ..IncarnationSummary::default()
+                    });
+                entry.add(&store, dir, &listed).await?;
+            }
         }
     }
     summary.lines = incarnations.into_values().collect();

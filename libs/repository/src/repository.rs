@@ -281,7 +281,6 @@ impl Repository {
             Some(marker) if marker.id == *self.id => {}
             _ => return Err(self.wrong_repository_error()),
         }
-        // `true` says that this writer encrypts with the configured key.
         tokio::try_join!(self.check_owner(), self.check_current_key(incarnation))?;
         let (Some(wrapping_key), Some((name, data_key))) = (&self.repository_key, &self.encoding.key) else {
             return Ok(false);

@@ -4,11 +4,13 @@
 //! each dump has its own random data key.
 
 pub(super) mod directory_dump;
+mod expiry;
+
+pub use expiry::expire_dumps;
 
 use crate::backup::backup_metadata::Part;
 use crate::error::{EncodeError, Error};
 use crate::format::envelope::{Kind, hash};
-use crate::format::keys::is_key_of;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::WRITE_MAX;
@@ -213,70 +215,6 @@ pub async fn dumps(repository: &Repository, incarnation: &IncarnationKey) -> Res
     }
     found.sort_by(|a, b| (a.ended_ms, &a.id).cmp(&(b.ended_ms, &b.id)));
     Ok(found)
-}
-
-/// Deletes old dumps among those whose IDs begin with `prefix`, and returns the number deleted.
-///
-/// A run is one execution of the dump schedule, which writes one dump per database. The finished dumps of the newest
-/// `keep` runs are kept. An unfinished dump is deleted if it was last written before `abandoned_before_ms`.
-///
-/// # Errors
-///
-/// Fails if listing or deleting fails. The next call resumes.
-pub async fn expire_dumps(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-    prefix: &str,
-    keep: usize,
-    abandoned_before_ms: i64,
-) -> Result<u64, Error> {
-    // An ID such as `dump-3-2-shop-0` belongs to the run `dump-3-2`: the prefix, the due time and the attempt number.
-    let run = |id: &str| id.splitn(4, '-').take(3).collect::<Vec<_>>().join("-");
-    let finished = dumps(repository, incarnation).await?;
-    let mut kept_runs: Vec<String> = Vec::new();
-    for dump in finished.iter().rev().filter(|dump| dump.id.starts_with(prefix)) {
-        let run = run(&dump.id);
-        if !kept_runs.contains(&run) && kept_runs.len() < keep {
-            kept_runs.push(run);
-        }
-    }
-    let is_finished = |id: &str| finished.iter().any(|dump| dump.id == id);
-    // Find when each dump was last written. Unfinished dumps have no metadata, so this uses the object listing.
-    let dumps_prefix = format!("{}/", incarnation.dumps());
-    let mut deleted = std::collections::BTreeSet::new();
-    let mut last_written: std::collections::BTreeMap<String, i64> = std::collections::BTreeMap::new();
-    let listed = repository.list(&incarnation.dumps()).await?;
-    let id_of = |key: &str| Some(key.strip_prefix(&dumps_prefix)?.split('/').next()?.to_owned());
-    for object in &listed {
-        if let Some(id) = id_of(&object.key).filter(|id| id.starts_with(prefix)) {
-            let written_ms = last_written.entry(id).or_insert(i64::MIN);
-            *written_ms = (*written_ms).max(object.modified_ms);
-        }
-    }
-    // Choose the expired dumps, and delete their metadata and data keys.
-    let keys = repository.list(&incarnation.keys()).await?;
-    for (id, written_ms) in last_written {
-        let is_expired = match is_finished(&id) {
-            true => !kept_runs.contains(&run(&id)),
-            false => written_ms < abandoned_before_ms,
-        };
-        if is_expired {
-            // Delete the metadata first, so that a partly deleted dump is never listed. Delete the data key before the
-            // parts, because a retry finds the dump by its parts.
-            repository.delete(&incarnation.dump(&id)).await?;
-            for key in keys.iter().filter(|listed| is_key_of(&listed.key, &id)) {
-                repository.delete(&key.key).await?;
-            }
-            deleted.insert(id);
-        }
-    }
-    // Finally, delete the parts of the expired dumps.
-    for object in &listed {
-        if id_of(&object.key).is_some_and(|id| deleted.contains(&id)) {
-            repository.delete(&object.key).await?;
-        }
-    }
-    Ok(deleted.len() as u64)
 }
 
 /// Passes the content of a dump to `consume`, in chunks suitable for file writes. Each part is verified before any of

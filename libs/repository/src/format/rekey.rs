@@ -84,6 +84,11 @@ pub(crate) async fn all_incarnations(store: &Store) -> Result<Vec<IncarnationKey
     Ok(keys)
 }
 
+struct EncryptedIncarnation<'a> {
+    incarnation: &'a IncarnationKey,
+    recorded_key_id: Option<String>,
+}
+
 /// The old and new repository keys.
 struct Rotation<'a> {
     repository: &'a str,
@@ -92,6 +97,37 @@ struct Rotation<'a> {
 }
 
 impl Rotation<'_> {
+    /// Finds the encrypted incarnations and checks that the old key fits, without changing anything.
+    async fn find_encrypted<'a>(
+        &self,
+        store: &Store,
+        incarnations: &'a [IncarnationKey],
+    ) -> Result<Vec<EncryptedIncarnation<'a>>, Error> {
+        let known_ids = [self.new.id(), self.old.id()];
+        let mut encrypted = Vec::new();
+        for incarnation in incarnations {
+            let recorded_key_id = recorded_key(store, incarnation).await?;
+            let is_known_key = recorded_key_id.as_ref().is_some_and(|id| known_ids.contains(id));
+            if !is_known_key {
+                // An earlier version wrote no record, or rotated the key without updating it.
+                let keys = data_keys(store, incarnation).await?;
+                let is_unencrypted = recorded_key_id.is_none() && keys.is_empty();
+                if is_unencrypted {
+                    continue;
+                }
+                // Fail unless the old or the new key decrypts every data key.
+                for (key, wrapped) in &keys {
+                    self.unwrap_if_not_rotated(key, wrapped.as_ref())?;
+                }
+            }
+            encrypted.push(EncryptedIncarnation {
+                incarnation,
+                recorded_key_id,
+            });
+        }
+        Ok(encrypted)
+    }
+
     /// Decrypts the data key that is stored at the path `key`, if it still needs the old repository key. Returns `None`
     /// if it already uses the new one. `wrapped` is `None` if the stored object is damaged.
     fn unwrap_if_not_rotated(
@@ -154,31 +190,13 @@ async fn rotate(
         new,
     };
 
-    // First pass: find the encrypted incarnations and check that the old key fits, without changing anything.
-    let mut encrypted = Vec::new();
-    for incarnation in incarnations {
-        let recorded_key_id = recorded_key(store, incarnation).await?;
-        if !recorded_key_id
-            .as_ref()
-            .is_some_and(|id| *id == new_id || *id == old.id())
-        {
-            // An earlier version wrote no record, or rotated the key without updating it.
-            let keys = data_keys(store, incarnation).await?;
-            // With neither a record nor data keys, the incarnation is not encrypted.
-            if recorded_key_id.is_none() && keys.is_empty() {
-                continue;
-            }
-            // Fail unless the old or the new key decrypts every data key.
-            for (key, wrapped) in &keys {
-                rotation.unwrap_if_not_rotated(key, wrapped.as_ref())?;
-            }
-        }
-        encrypted.push((incarnation, recorded_key_id));
-    }
-
-    // Second pass: switch each of them to the new key.
+    let encrypted = rotation.find_encrypted(store, incarnations).await?;
     let (mut counts, mut first_error) = (Rekeyed::default(), None);
-    for (incarnation, recorded_key_id) in encrypted {
+    for EncryptedIncarnation {
+        incarnation,
+        recorded_key_id,
+    } in encrypted
+    {
         // Write the record first, so that writers with the old key stop before the data keys are listed.
         if recorded_key_id.as_ref() != Some(&new_id) {
             store

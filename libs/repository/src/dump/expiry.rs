@@ -1,0 +1,100 @@
+//! Deletes old scheduled dumps, and those that were never finished.
+
+use super::{Dump, dumps};
+use crate::error::Error;
+use crate::format::keys::is_key_of;
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use crate::store::ListedObject;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Deletes old dumps among those whose IDs begin with `prefix`, and returns the number deleted.
+///
+/// A run is one execution of the dump schedule, which writes one dump per database. The finished dumps of the newest
+/// `keep` runs are kept. An unfinished dump is deleted if it was last written before `abandoned_before_ms`.
+///
+/// # Errors
+///
+/// Fails if listing or deleting fails. The next call resumes.
+pub async fn expire_dumps(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    prefix: &str,
+    keep: usize,
+    abandoned_before_ms: i64,
+) -> Result<u64, Error> {
+    let finished = dumps(repository, incarnation).await?;
+    let kept_runs = newest_runs(&finished, prefix, keep);
+    let objects = repository.list(&incarnation.dumps()).await?;
+    let data_keys = repository.list(&incarnation.keys()).await?;
+    let mut expired = BTreeSet::new();
+    for (id, written_ms) in last_write_times(incarnation, &objects, prefix) {
+        let is_finished = finished.iter().any(|dump| dump.id == id);
+        let is_expired = if is_finished {
+            !kept_runs.contains(&run_of(&id))
+        } else {
+            written_ms < abandoned_before_ms
+        };
+        if is_expired {
+            expired.insert(id);
+        }
+    }
+    // Delete the metadata first, so that a partly deleted dump is never listed. Delete the data key before the parts,
+    // because a retry finds the dump by its parts.
+    for id in &expired {
+        repository.delete(&incarnation.dump(id)).await?;
+        for data_key in &data_keys {
+            if is_key_of(&data_key.key, id) {
+                repository.delete(&data_key.key).await?;
+            }
+        }
+    }
+    for object in &objects {
+        if dump_id(incarnation, &object.key).is_some_and(|id| expired.contains(id)) {
+            repository.delete(&object.key).await?;
+        }
+    }
+    Ok(expired.len() as u64)
+}
+
+/// An ID such as `dump-3-2-shop-0` belongs to the run `dump-3-2`: the prefix, the due time and the attempt number.
+fn run_of(id: &str) -> String {
+    id.splitn(4, '-').take(3).collect::<Vec<_>>().join("-")
+}
+
+fn newest_runs(oldest_first: &[Dump], prefix: &str, count: usize) -> Vec<String> {
+    let mut runs = Vec::new();
+    for dump in oldest_first
+        .iter()
+        .rev()
+        .filter(|dump| dump.id.starts_with(prefix))
+    {
+        let run = run_of(&dump.id);
+        if !runs.contains(&run) && runs.len() < count {
+            runs.push(run);
+        }
+    }
+    runs
+}
+
+/// Returns when each dump was last written, by ID. Unfinished dumps have no metadata, so this uses the object listing.
+fn last_write_times(
+    incarnation: &IncarnationKey,
+    objects: &[ListedObject],
+    prefix: &str,
+) -> BTreeMap<String, i64> {
+    let mut times: BTreeMap<String, i64> = BTreeMap::new();
+    for object in objects {
+        if let Some(id) = dump_id(incarnation, &object.key).filter(|id| id.starts_with(prefix)) {
+            let written_ms = times.entry(id.to_owned()).or_insert(i64::MIN);
+            *written_ms = (*written_ms).max(object.modified_ms);
+        }
+    }
+    times
+}
+
+/// Returns the ID of the dump that the object `key` belongs to.
+fn dump_id<'a>(incarnation: &IncarnationKey, key: &'a str) -> Option<&'a str> {
+    let directory = format!("{}/", incarnation.dumps());
+    key.strip_prefix(directory.as_str())?.split('/').next()
+}
