@@ -10,6 +10,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `files`, `pages` | Checks of the files and data pages in a base backup's archive |
+//! | `wal_survey` | The search for missing WAL segments |
 //! | `repair` | Replacing a damaged object with another repository's copy |
 //! | `damage_marks` | The record of damaged backups |
 //! | `plaintext` | Unencrypted objects in an encrypted repository |
@@ -27,6 +28,7 @@ mod reading;
 mod repair;
 pub(crate) mod sample;
 mod selection;
+mod wal_survey;
 
 pub use plaintext::encrypt_in_place;
 pub use repair::{repair, repair_segment};
@@ -46,6 +48,7 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use wal_survey::WalSurvey;
 
 /// How long after its end a backup's WAL may still be on its way.
 const WAL_GRACE_MS: u64 = 30_000;
@@ -143,40 +146,15 @@ pub async fn verify(
     let mut findings = Findings::default();
     let backups = read_metadata(repository, incarnation, &mut findings).await?;
     let repository = inspector;
-    let archived = match settled_inventory(repository, incarnation, &backups).await {
-        Ok(archived) => Some(archived),
-        // Gaps cannot be determined without the timeline histories.
-        Err(Error::Damaged { key, why, .. }) => {
-            findings.add(&key, DefectKind::Damaged, why);
-            None
-        }
-        Err(error) => return Err(error),
+    let archived = read_inventory(repository, incarnation, &backups, &mut findings).await?;
+    let selected = select_backups(&backups, backup)?;
+    let wal = match (archived, backup) {
+        (None, _) => WalSurvey::default(),
+        (Some(archived), None) => WalSurvey::of_archive(incarnation, archived, &selected, &mut findings),
+        (Some(archived), Some(_)) => WalSurvey::of_chain(incarnation, archived, &selected, &mut findings),
     };
-    // Select all backups, or the requested one together with the backups that it is based on.
-    let selected: Vec<&BackupMetadata> = match backup {
-        None => backups.iter().collect(),
-        Some(id) => chain(&backups, id).ok_or_else(|| Error::Refused {
-            name: format!("backup \"{id}\""),
-            why: Refusal::IncompleteChain,
-        })?,
-    };
-    let mut awaited = BTreeSet::new();
-    if let Some(archived) = &archived {
-        awaited = find_missing_wal(incarnation, archived, &selected, backup.is_none(), &mut findings);
-    }
-    // Then choose the objects to read: all of them, a sample, or those of one backup and its WAL.
-    let needed_wal_names = archived
-        .as_ref()
-        .filter(|_| backup.is_some())
-        .map(|archived| required_wal_names(archived, &selected))
-        .unwrap_or_default();
-    let histories = Vec::from_iter(archived.iter().flat_map(|it| it.histories.values().cloned()));
-    let segments = archived.into_iter().flat_map(|it| it.segments);
-    let last_segments = segments
-        .filter_map(|(timeline, numbers)| Some((timeline, numbers.last()?)))
-        .collect();
     let belongs_to_backup = |key: &str| {
-        needed_wal_names.contains(file_name(key))
+        wal.chain_segment_names.contains(file_name(key))
             || selected
                 .iter()
                 .any(|entry| key.starts_with(&format!("{}/", incarnation.backup_dir(&entry.id))))
@@ -190,13 +168,12 @@ pub async fn verify(
     let listing = Listing::read(repository, incarnation, is_chosen).await?;
     find_missing_backup_objects(incarnation, &listing, &backups, &selected, &mut findings);
     let chosen = listing.chosen;
-    // Finally, read and check the chosen objects.
     let chains = Chains::new(&backups);
     let report = VerifyReport {
         all_objects: listing.objects,
         all_stored_bytes: listing.bytes,
         rechecked: marked.iter().filter(|key| is_chosen(key)).cloned().collect(),
-        awaited,
+        awaited: wal.awaited,
         warnings: selected
             .iter()
             .filter_map(|entry| Some(chains.unreliable(&entry.id)?.to_string()))
@@ -215,8 +192,8 @@ pub async fn verify(
         progress,
         report,
         found: findings,
-        histories,
-        last_segments,
+        histories: wal.histories,
+        last_segments: wal.last_segments,
         chains,
     };
     // A sample has only some parts, and files can be checked only in a complete archive.
@@ -225,6 +202,20 @@ pub async fn verify(
     // Add a finding for each unencrypted object, if the incarnation is encrypted.
     plaintext::find(repository, incarnation, &chosen, &mut report.findings).await?;
     Ok(report)
+}
+
+/// Returns all backups, or the `requested` one together with the backups that it is based on.
+fn select_backups<'a>(
+    backups: &'a [BackupMetadata],
+    requested: Option<&str>,
+) -> Result<Vec<&'a BackupMetadata>, Error> {
+    let Some(id) = requested else {
+        return Ok(backups.iter().collect());
+    };
+    chain(backups, id).ok_or_else(|| Error::Refused {
+        name: format!("backup \"{id}\""),
+        why: Refusal::IncompleteChain,
+    })
 }
 
 /// Collects at most one finding per object.
@@ -291,6 +282,23 @@ async fn read_metadata(
     Ok(entries)
 }
 
+/// Returns `None` after damage, because gaps cannot be determined without the timeline histories.
+async fn read_inventory(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    backups: &[BackupMetadata],
+    found: &mut Findings,
+) -> Result<Option<Inventory>, Error> {
+    match settled_inventory(repository, incarnation, backups).await {
+        Ok(archived) => Ok(Some(archived)),
+        Err(Error::Damaged { key, why, .. }) => {
+            found.add(&key, DefectKind::Damaged, why);
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
 /// Lists the archived WAL. A backup is listed before its last segment is archived, so this waits for the WAL of those
 /// that have just ended, and for uploads in flight, instead of reporting them as damaged.
 async fn settled_inventory(
@@ -343,69 +351,6 @@ fn find_missing_backup_objects(
             found.add(&incarnation.backup(&entry.id), DefectKind::Unsound, why);
         }
     }
-}
-
-/// Reports the missing segments that the `selected` backups require. With `include_all_gaps`, also reports the other
-/// gaps in the archive. Returns the keys of the segments that follow all archived WAL.
-fn find_missing_wal(
-    incarnation: &IncarnationKey,
-    archived: &Inventory,
-    selected: &[&BackupMetadata],
-    include_all_gaps: bool,
-    found: &mut Findings,
-) -> BTreeSet<String> {
-    let (mut awaited, end) = (
-        BTreeSet::new(),
-        archived
-            .segments
-            .values()
-            .filter_map(crate::SegmentSet::last)
-            .max(),
-    );
-    // Pair each gap with the backup that requires its segments, or with `None` for the other gaps.
-    let gaps_in_required_wal = selected
-        .iter()
-        .flat_map(|required_by| {
-            required_by
-                .required_wal(archived)
-                .into_iter()
-                .map(move |span| (span, Some(required_by)))
-        })
-        .flat_map(|(span, required_by)| {
-            archived
-                .missing_ranges(span)
-                .into_iter()
-                .map(move |gap| (gap, required_by))
-        });
-    // These are the gaps anywhere in the archive that are worth reporting.
-    let all_gaps = archived
-        .reportable_missing_ranges(selected.iter().copied())
-        .map(|gap| (gap, None));
-    for (gap, required_by) in gaps_in_required_wal.chain(all_gaps.filter(|_| include_all_gaps)) {
-        for number in gap.first..=gap.last {
-            if required_by.is_none() && archived.was_discarded(gap.timeline, number) {
-                // The discard was already reported, and no node has the segment.
-                continue;
-            }
-            let key = incarnation.segment_key(&archived.segment_name(gap.timeline, number));
-            let why = match required_by {
-                Some(required_by) => format!("required by backup \"{}\"", required_by.id),
-                None => "gap between archived WAL segments".to_owned(),
-            };
-            found.add(&key, DefectKind::Missing, why);
-            awaited.extend((Some(number) > end).then_some(key));
-        }
-    }
-    awaited
-}
-
-/// Returns the names of all segments that the `selected` backups require.
-fn required_wal_names(archived: &Inventory, selected: &[&BackupMetadata]) -> BTreeSet<String> {
-    let mut names = BTreeSet::new();
-    for span in selected.iter().flat_map(|entry| entry.required_wal(archived)) {
-        names.extend((span.first..=span.last).map(|number| archived.segment_name(span.timeline, number)));
-    }
-    names
 }
 
 fn file_name(key: &str) -> &str {

@@ -7,30 +7,28 @@
 //! of each selected backup in order, and checks the backup as a whole. The defect `Unsound` means that an object is
 //! stored as written, but is not valid.
 
-use super::files::ManifestChecker;
-use super::pages::{PageCheckResult, PageChecker};
+mod content;
+
 use super::selection::Selection;
 use super::{DefectKind, Findings, VerifyReport, file_name};
-use crate::backup::backup_metadata::{BackupMetadata, combined_hash};
+use crate::backup::backup_metadata::{BackupMetadata, Part};
 use crate::backup::blocks::{check_part, read_index};
 use crate::backup::chains::Chains;
-use crate::backup::tar::{Entry, EntryKind, TarParser, Visitor};
-use crate::error::{ArchiveError, Error};
+use crate::error::Error;
+use crate::format::envelope::Header;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::restore::tablespaces::TablespaceCollector;
 use crate::wal::page_header::check_segment;
-use crate::wal::wal_check::{OpenRecord, check_records};
+use crate::wal::wal_check::{OpenRecord, WalDamage, check_records};
 use crate::wal::wal_name::Segment;
+use content::{ContentCheck, ContentReport};
 use futures::StreamExt;
 use futures::future::OptionFuture;
-use pg_formats::{SystemId, TimelineHistory, TimelineId};
+use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId};
 use std::collections::BTreeMap;
 
 /// The number of objects read concurrently.
 const CONCURRENCY: usize = 3;
-/// The maximum number of differing files listed per backup.
-const MAX_REPORTED_FILES: usize = 20;
 
 /// The state of one verification run.
 pub(super) struct Verifier<'a, P> {
@@ -73,11 +71,11 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         while let Some((key, bytes, result)) = reads.next().await {
             self.report_progress(bytes);
             match result? {
-                Ok(Some((segment, content))) => {
+                CheckedObject::Segment(segment, content) => {
                     open_record = self.check_wal(&key, segment, &content, open_record)
                 }
-                Ok(None) => {}
-                Err((defect, why)) => self.found.add(&key, defect, why),
+                CheckedObject::NothingToReport => {}
+                CheckedObject::Defective(defect, why) => self.found.add(&key, defect, why),
             }
         }
         for backup in backups {
@@ -97,35 +95,44 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         content: &[u8],
         continued_record: Option<(TimelineId, OpenRecord)>,
     ) -> Option<(TimelineId, OpenRecord)> {
-        let continued_record = continued_record.filter(|(timeline, _)| *timeline == segment.timeline);
-        match check_records(
-            segment.start(content.len() as u64),
-            content,
-            continued_record.map(|(_, open)| open),
-        ) {
+        let segment_bytes = content.len() as u64;
+        let continued_record = continued_record
+            .filter(|(timeline, _)| *timeline == segment.timeline)
+            .map(|(_, open)| open);
+        match check_records(segment.start(segment_bytes), content, continued_record) {
             Ok(open) => Some((segment.timeline, open?)),
+            // A timeline's last segment is expected to be invalid after the point where the timeline ended.
+            Err(damage) if self.is_after_timeline_end(segment, segment_bytes, damage.at) => None,
             Err(damage) => {
-                // A timeline's last segment is expected to be invalid after the point where the timeline ended.
-                let mut timeline_switches = self.histories.iter().flat_map(|history| &history.switches);
-                let is_last_segment =
-                    self.last_segments.get(&segment.timeline) <= Some(&segment.number(content.len() as u64));
-                if !(is_last_segment
-                    && timeline_switches
-                        .any(|switch| switch.timeline == segment.timeline && switch.end <= damage.at))
-                {
-                    self.found.add(key, DefectKind::Unsound, damage.to_string());
-                    let bytes = content.len() as u64;
-                    let spanned = (damage.at.0 / bytes..=segment.number(bytes)).map(|number| {
-                        self.incarnation
-                            .segment(Segment::numbered(segment.timeline, number, bytes))
-                    });
-                    self.report
-                        .invalid_records
-                        .insert(key.to_owned(), (damage.at, spanned.collect()));
-                }
+                self.report_invalid_record(key, segment, segment_bytes, damage);
                 None
             }
         }
+    }
+
+    fn is_after_timeline_end(&self, segment: Segment, segment_bytes: u64, at: Lsn) -> bool {
+        let is_last_segment =
+            self.last_segments.get(&segment.timeline) <= Some(&segment.number(segment_bytes));
+        let mut switches = self.histories.iter().flat_map(|history| &history.switches);
+        is_last_segment && switches.any(|switch| switch.timeline == segment.timeline && switch.end <= at)
+    }
+
+    fn report_invalid_record(&mut self, key: &str, segment: Segment, segment_bytes: u64, damage: WalDamage) {
+        self.found.add(key, DefectKind::Unsound, damage.to_string());
+        let spanned_keys: Vec<String> = (damage.at.0 / segment_bytes..=segment.number(segment_bytes))
+            .map(|number| Segment::numbered(segment.timeline, number, segment_bytes))
+            .map(|spanned| self.incarnation.segment(spanned))
+            .collect();
+        self.report
+            .invalid_records
+            .insert(key.to_owned(), (damage.at, spanned_keys));
+    }
+
+    async fn report_read_error(&mut self, key: &str, error: Error) -> Result<(), Error> {
+        if let Some((defect, why)) = classify_error(self.repository, self.incarnation, key, error).await? {
+            self.found.add(key, defect, why);
+        }
+        Ok(())
     }
 
     /// Counts one object of `bytes` stored bytes as read, and calls the `progress` callback.
@@ -146,11 +153,9 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         let parts = &match backup.load_parts(repository).await {
             Ok(parts) => parts,
             Err(error) => {
-                let key = incarnation.backup(&backup.id);
-                if let Some((defect, why)) = classify_error(repository, incarnation, &key, error).await? {
-                    self.found.add(&key, defect, why);
-                }
-                return Ok(());
+                return self
+                    .report_read_error(&incarnation.backup(&backup.id), error)
+                    .await;
             }
         };
         // Read each part together with its block index, if the backup has indexes.
@@ -170,123 +175,77 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
             }
         });
         let mut reads = futures::stream::iter(reads).buffered(CONCURRENCY);
-        let mut parser = TarParser::default();
-        let mut checker = ArchiveChecker {
-            files: ManifestChecker::default(),
-            // Pages that changed after the backup's start may be torn, and WAL replay repairs them.
-            pages: PageChecker::during(backup.start..backup.stop),
-            tablespaces: TablespaceCollector::default(),
-        };
-        // The first error in the content, after which no more content is checked.
-        let mut parse_error = None;
-        // Whether a part or a required index was lost, so that the backup cannot be checked as a whole.
+        let mut content_check = ContentCheck::new(backup);
+        // After the loss of a part or a required index, only the hashes of the parts can be checked.
         let mut is_incomplete = false;
-        // The number of leading parts that were written by interrupted attempts at this backup.
-        let resumed_parts = backup.blocks.as_ref().map_or(0, |blocks| blocks.resumed_parts);
-        // Check each part against the metadata and its block index. After a lost part, only hashes are checked.
         while let Some((number, key, read, index)) = reads.next().await {
-            let stored_bytes = sizes.get(key.as_str()).copied();
-            // The index lists the part's runs of consecutive blocks. A packed backup cannot be checked without it.
             let block_runs = match index.transpose() {
                 Ok(block_runs) => block_runs.unwrap_or_default(),
                 Err(error) => {
-                    let key = incarnation.index(&backup.id, number);
-                    if let Some((defect, why)) = classify_error(repository, incarnation, &key, error).await? {
-                        self.found.add(&key, defect, why);
-                    }
+                    self.report_read_error(&incarnation.index(&backup.id, number), error)
+                        .await?;
+                    // A packed backup cannot be checked without its indexes.
                     is_incomplete |= backup.is_packed();
                     Vec::new()
                 }
             };
-            // Check that the object is the part that the metadata describes.
-            let read = match read {
-                Ok((header, part_content)) if header.hash == parts[number].hash => Ok(part_content),
-                Ok(_) => Err((
-                    DefectKind::Misnamed,
-                    "part does not match the backup metadata".to_owned(),
-                )),
-                Err(error) => match classify_error(repository, incarnation, &key, error).await? {
-                    Some(defect) => Err(defect),
-                    // The part was already reported as missing, or retention has deleted it meanwhile.
-                    None => {
-                        is_incomplete = true;
-                        continue;
-                    }
-                },
+            let stored_bytes = sizes.get(key.as_str()).copied().unwrap_or(0);
+            let Some(content) = self.accept_part(&key, &parts[number], stored_bytes, read).await? else {
+                is_incomplete = true;
+                continue;
             };
-            self.report_progress(stored_bytes.unwrap_or(0));
-            match read {
-                Ok(part_content) if !is_incomplete && parse_error.is_none() => {
-                    // An interrupted attempt can have torn pages, which later parts replace.
-                    let should_check_pages = backup.is_packed() && number >= resumed_parts;
-                    // Check each block against its hash in the index. The callback gets a file's path, a first block
-                    // number, and the content of consecutive blocks.
-                    let checked = check_part(&block_runs, &part_content, |path, first, blocks| {
-                        if should_check_pages {
-                            checker.pages.blocks(path, first, blocks);
-                        }
-                    });
-                    // The pages of a tar archive are checked by `checker` during parsing instead.
-                    let parsed = match backup.is_packed() {
-                        true => Ok(()),
-                        false => parser.feed(&part_content, &mut checker),
-                    };
-                    parse_error = parsed
-                        .err()
-                        .map(|error| error.to_string())
-                        .or(checked.err().map(|damage| damage.to_string()));
-                }
-                // The part is intact, but an earlier problem has ended the checks of the content.
-                Ok(_) => {}
-                Err((defect, why)) => {
-                    is_incomplete = true;
-                    self.found.add(&key, defect, why);
-                }
+            if !is_incomplete && !content_check.has_failed() {
+                let block_hashes = check_part(&block_runs, &content, |path, first_block, blocks| {
+                    content_check.add_blocks(number, path, first_block, blocks);
+                });
+                content_check.add_part(&content, block_hashes);
             }
         }
-        if is_incomplete {
-            return Ok(());
-        }
-        // All parts were read, so check the backup as a whole.
-        let mut problems = Vec::new();
-        let is_tar_archive = !backup.is_packed();
-        let truncation_error = parser.finish().err().filter(|_| is_tar_archive);
-        problems.extend(parse_error.or(truncation_error.map(|error| error.to_string())));
-        if problems.is_empty() {
-            if combined_hash(parts) != backup.hash {
-                problems.push("part list does not match the hash of the backup".to_owned());
-            }
-            self.report.tablespaces += backup.tablespaces.len() as u64;
-            if is_tar_archive {
-                if checker.files.manifest_hash() != backup.manifest_hash {
-                    problems.push("manifest does not match the backup metadata".to_owned());
-                }
-                if checker.tablespaces.all() != backup.tablespaces {
-                    problems.push("tablespaces do not match the backup metadata".to_owned());
-                }
-                problems.extend(checker.files.differences().into_iter().take(MAX_REPORTED_FILES));
-            }
-            if checker.pages.has_torn_control_file() {
-                problems.push("file \"global/pg_control\" has an incorrect checksum".to_owned());
-            }
-            match checker.pages.finish() {
-                PageCheckResult::Valid(pages) => self.report.pages += pages,
-                PageCheckResult::NoChecksums => {}
-                PageCheckResult::Invalid(descriptions, count) => {
-                    problems.push(format!(
-                        "{count} pages have an incorrect checksum: {}",
-                        descriptions.join(", ")
-                    ));
-                }
-            }
-        }
-        problems.extend(backup.damage.iter().cloned());
-        self.report.backups += u64::from(problems.is_empty() && self.chains.of(&backup.id).is_some());
-        if !problems.is_empty() {
-            let key = incarnation.backup(&backup.id);
-            self.found.add(&key, DefectKind::Unsound, problems.join("; "));
+        if !is_incomplete {
+            self.report_backup(backup, content_check.finish(parts));
         }
         Ok(())
+    }
+
+    /// Returns the content that was `read` if it is that of `part`. Otherwise reports the defect.
+    async fn accept_part(
+        &mut self,
+        key: &str,
+        part: &Part,
+        stored_bytes: u64,
+        read: Result<(Header, Vec<u8>), Error>,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let (defect, why) = match read {
+            Ok((header, content)) if header.hash == part.hash => {
+                self.report_progress(stored_bytes);
+                return Ok(Some(content));
+            }
+            Ok(_) => (
+                DefectKind::Misnamed,
+                "part does not match the backup metadata".to_owned(),
+            ),
+            Err(error) => match classify_error(self.repository, self.incarnation, key, error).await? {
+                Some(defect) => defect,
+                // The part was already reported as missing, or retention has deleted it meanwhile.
+                None => return Ok(None),
+            },
+        };
+        self.report_progress(stored_bytes);
+        self.found.add(key, defect, why);
+        Ok(None)
+    }
+
+    fn report_backup(&mut self, backup: &BackupMetadata, content: ContentReport) {
+        self.report.tablespaces += content.tablespaces;
+        self.report.pages += content.valid_pages;
+        let mut problems = content.problems;
+        problems.extend(backup.damage.iter().cloned());
+        if !problems.is_empty() {
+            let key = self.incarnation.backup(&backup.id);
+            self.found.add(&key, DefectKind::Unsound, problems.join("; "));
+        } else if self.chains.of(&backup.id).is_some() {
+            self.report.backups += 1;
+        }
     }
 }
 
@@ -326,76 +285,51 @@ async fn is_orphaned(repository: &Repository, incarnation: &IncarnationKey, key:
     }
 }
 
-/// Reads and checks one object. Returns its content if it is a WAL segment.
+/// The result of checking one object alone.
+enum CheckedObject {
+    /// A WAL segment and its content. Its records are not checked yet.
+    Segment(Segment, Vec<u8>),
+    /// The object is intact, or has been deleted.
+    NothingToReport,
+    Defective(DefectKind, String),
+}
+
 async fn check_object(
     repository: &Repository,
     incarnation: &IncarnationKey,
     key: &str,
-) -> Result<Result<Option<(Segment, Vec<u8>)>, Defect>, Error> {
+) -> Result<CheckedObject, Error> {
     Ok(match repository.read_once(key).await {
         Ok((header, content)) => check_content(incarnation, key, &header, content),
-        Err(error) => classify_error(repository, incarnation, key, error)
-            .await?
-            .map_or(Ok(None), Err),
+        Err(error) => match classify_error(repository, incarnation, key, error).await? {
+            Some((defect, why)) => CheckedObject::Defective(defect, why),
+            None => CheckedObject::NothingToReport,
+        },
     })
 }
 
 fn check_content(
     incarnation: &IncarnationKey,
     key: &str,
-    header: &crate::format::envelope::Header,
+    header: &Header,
     content: Vec<u8>,
-) -> Result<Option<(Segment, Vec<u8>)>, Defect> {
+) -> CheckedObject {
     let name = file_name(key);
     let is_wal = key.starts_with(&format!("{}/", incarnation.wal()));
     let must_match_name = is_wal || key.starts_with(&format!("{}/", incarnation.histories()));
     if must_match_name && header.name != name {
-        return Err((
-            DefectKind::Misnamed,
-            format!("object contains \"{}\" instead", header.name),
-        ));
+        let why = format!("object contains \"{}\" instead", header.name);
+        return CheckedObject::Defective(DefectKind::Misnamed, why);
     }
     // A WAL segment's headers must match its name and the system identifier, which is the incarnation's name.
-    if let (true, Some(segment), Ok(system_id)) = (
-        is_wal,
-        Segment::parse(name),
-        incarnation.incarnation().parse::<u64>(),
-    ) {
-        check_segment(segment, SystemId(system_id), &content)
-            .map_err(|error| (DefectKind::Unsound, error.to_string()))?;
-        return Ok(Some((segment, content)));
+    if is_wal
+        && let Some(segment) = Segment::parse(name)
+        && let Ok(system_id) = incarnation.incarnation().parse::<u64>()
+    {
+        return match check_segment(segment, SystemId(system_id), &content) {
+            Ok(_) => CheckedObject::Segment(segment, content),
+            Err(error) => CheckedObject::Defective(DefectKind::Unsound, error.to_string()),
+        };
     }
-    Ok(None)
-}
-
-/// Passes an archive's entries to the file, page and tablespace checks.
-struct ArchiveChecker {
-    files: ManifestChecker,
-    pages: PageChecker,
-    tablespaces: TablespaceCollector,
-}
-
-impl Visitor for ArchiveChecker {
-    fn begin(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
-        self.files.begin();
-        self.pages.begin(entry);
-        match &entry.kind {
-            EntryKind::Link(to) => return self.tablespaces.record_link(&entry.path, to),
-            EntryKind::File | EntryKind::Directory => self.tablespaces.record_file(&entry.path, entry.bytes),
-        }
-        Ok(())
-    }
-
-    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), ArchiveError> {
-        self.files.content(entry, piece);
-        self.pages.content(entry, piece);
-        Ok(())
-    }
-
-    fn end(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
-        if entry.kind == EntryKind::File {
-            self.files.end(entry);
-        }
-        Ok(())
-    }
+    CheckedObject::NothingToReport
 }

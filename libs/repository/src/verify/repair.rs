@@ -39,40 +39,76 @@ pub async fn repair(
         let Some(kind) = shared_object_of(incarnation, &finding.key) else {
             continue;
         };
-        for source in sources.iter().filter(|source| source.id() != repository.id()) {
-            let Ok((header, content)) = source.read(&finding.key).await else {
-                continue;
-            };
-            if !is_valid_replacement(repository, incarnation, &finding.key, &header, &content).await {
-                continue;
-            }
-            let writer = writer_for(repository, incarnation, kind.data_key_name(), &mut writers).await?;
-            if finding.wrong == DefectKind::Missing {
-                // Do not overwrite: another writer may have created the object meanwhile.
-                let (key, name) = (finding.key.clone(), header.name.clone());
-                writer
-                    .create(key, header.kind, &name, header.about, content)
-                    .await?;
-            } else {
-                if let Some(object) = repository.store.get(&finding.key).await? {
-                    // Encrypt the quarantined copy with a WAL data key: the damaged object may be unencrypted, and the
-                    // copy outlives the backup's data key.
-                    let quarantine_writer = writer_for(repository, incarnation, "wal", &mut writers).await?;
-                    copy_to_quarantine(&quarantine_writer, incarnation, "verify", &finding.key, object)
-                        .await?;
-                }
-                writer
-                    .replace_object(&finding.key, header.kind, &header.name, header.about, content)
-                    .await?;
-            }
-            // Read the object back to verify it.
-            writer.read(&finding.key).await?;
-            finding.mended_from = Some(source.name().to_owned());
-            repaired += 1;
-            break;
+        let Some(copy) = find_copy(repository, incarnation, sources, &finding.key).await else {
+            continue;
+        };
+        let (key, header) = (&finding.key, copy.header);
+        let writer = writer_for(repository, incarnation, kind.data_key_name(), &mut writers).await?;
+        if finding.wrong == DefectKind::Missing {
+            // Do not overwrite: another writer may have created the object meanwhile.
+            writer
+                .create(key.clone(), header.kind, &header.name, header.about, copy.content)
+                .await?;
+        } else {
+            quarantine(repository, incarnation, key, &mut writers).await?;
+            writer
+                .replace_object(key, header.kind, &header.name, header.about, copy.content)
+                .await?;
         }
+        // Read the object back to verify it.
+        writer.read(key).await?;
+        finding.mended_from = Some(copy.source_name);
+        repaired += 1;
     }
     Ok(repaired)
+}
+
+/// An object from another repository.
+struct IntactCopy {
+    source_name: String,
+    header: Header,
+    content: Vec<u8>,
+}
+
+/// Returns the first copy in `sources` that can replace the object `key`.
+async fn find_copy(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    sources: &[Repository],
+    key: &str,
+) -> Option<IntactCopy> {
+    for source in sources {
+        if source.id() == repository.id() {
+            continue;
+        }
+        let Ok((header, content)) = source.read(key).await else {
+            continue;
+        };
+        if is_valid_replacement(repository, incarnation, key, &header, &content).await {
+            return Some(IntactCopy {
+                source_name: source.name().to_owned(),
+                header,
+                content,
+            });
+        }
+    }
+    None
+}
+
+/// Saves the damaged object `key`, if it still exists.
+async fn quarantine(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    key: &str,
+    writers: &mut BTreeMap<String, Repository>,
+) -> Result<(), Error> {
+    let Some(object) = repository.store.get(key).await? else {
+        return Ok(());
+    };
+    // Encrypt the quarantined copy with a WAL data key: the damaged object may be unencrypted, and the copy outlives
+    // the backup's data key.
+    let writer = writer_for(repository, incarnation, "wal", writers).await?;
+    copy_to_quarantine(&writer, incarnation, "verify", key, object).await
 }
 
 /// Returns a handle that encrypts with the data key for `name`. The key is created on first use, and the handle is
