@@ -5,6 +5,7 @@
 //! used.
 
 use crate::backup::backup_metadata::BackupMetadata;
+use crate::error::Error;
 use crate::restore::plan_error::PlanError;
 use crate::restore::stop_search::History;
 use crate::wal::snapshot_records::Snapshot;
@@ -13,9 +14,10 @@ use crate::wal::wal_records::{Relation, changed_relation, record_type, xid};
 use pg_formats::Lsn;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// `RM_HEAP_ID` with `XLOG_HEAP_DELETE` and `XLOG_HEAP_INPLACE`.
-const HEAP_DELETE: (u8, u8) = (10, 0x10);
-const HEAP_INPLACE: (u8, u8) = (10, 0x70);
+const RM_HEAP_ID: u8 = 10;
+/// `XLOG_HEAP_DELETE` and `XLOG_HEAP_INPLACE`.
+const HEAP_DELETE: (u8, u8) = (RM_HEAP_ID, 0x10);
+const HEAP_INPLACE: (u8, u8) = (RM_HEAP_ID, 0x70);
 const RM_DBASE_ID: u8 = 4;
 /// `RM_XLOG_ID` and `XLOG_CHECKPOINT_ONLINE`.
 const CHECKPOINT: (u8, u8) = (0, 0x10);
@@ -29,7 +31,27 @@ pub(crate) async fn check_unfinished_drop(
     backup: &BackupMetadata,
     last_record: Lsn,
 ) -> Result<(), PlanError> {
-    let unreadable = |error: crate::Error| PlanError::UnreadableWal(error.to_string());
+    let unreadable = |error: Error| PlanError::UnreadableWal(error.to_string());
+    let first = first_segment_to_search(history, backup, last_record)
+        .await
+        .map_err(unreadable)?;
+    let mut search = DropSearch::new(last_record, backup.server_version, history.segment_bytes());
+    let visit = |at: Lsn, record: &[u8]| {
+        if at < backup.start {
+            return None;
+        }
+        search.visit(at, record)
+    };
+    let found = history.scan(first..usize::MAX, visit).await;
+    found.map_err(unreadable)?.unwrap_or(Ok(()))
+}
+
+/// Reads backward from `last_record`. Returns the index of a segment before which no unfinished drop can have begun.
+async fn first_segment_to_search(
+    history: &History<'_, '_>,
+    backup: &BackupMetadata,
+    last_record: Lsn,
+) -> Result<usize, Error> {
     let oldest = history.index_of(backup.start);
     let mut first = history.index_of(last_record);
     let mut suspects = Suspects::default();
@@ -40,14 +62,17 @@ pub(crate) async fn check_unfinished_drop(
             }
             (at >= last_record).then_some(())
         };
-        history.scan(first..first + 1, visit).await.map_err(unreadable)?;
+        history.scan(first..first + 1, visit).await?;
         // A drop can also begin in the preceding segment, just before it gets its transaction ID.
         first -= 1;
     }
-    let mut search = DropSearch::new(last_record, backup.server_version, history.segment_bytes());
-    let visit = |at: Lsn, record: &[u8]| (at >= backup.start).then(|| search.visit(at, record))?;
-    let found = history.scan(first..usize::MAX, visit).await;
-    found.map_err(unreadable)?.unwrap_or(Ok(()))
+    Ok(first)
+}
+
+/// Returns the resource manager ID and record type of `XLOG_DBASE_DROP`.
+fn dbase_drop(server_version: u32) -> (u8, u8) {
+    let info = if server_version >= 150_000 { 0x20 } else { 0x10 };
+    (RM_DBASE_ID, info)
 }
 
 /// Finds the transactions that may be dropping a database at the target, and began before the visited records. Those may
@@ -65,7 +90,7 @@ impl Suspects {
     fn visit(&mut self, record: &[u8], server_version: u32) {
         self.checkpoints += u32::from(record_type(record) == Some(CHECKPOINT));
         let is_local = changed_relation(record, server_version).is_some_and(|it| it.database != 0);
-        let is_heap_change = record_type(record).is_some_and(|(rmid, _)| rmid == HEAP_DELETE.0);
+        let is_heap_change = record_type(record).is_some_and(|(rmid, _)| rmid == RM_HEAP_ID);
         let writer = xid(record).filter(|_| is_local && is_heap_change);
         self.innocent.extend(ended_transaction(record).or(writer));
         if let Some(running) = Snapshot::parse(record).and_then(|it| it.running) {
@@ -116,43 +141,47 @@ impl DropSearch {
 
     /// Examines the next record. Returns the result of the search once it is known.
     fn visit(&mut self, at: Lsn, record: &[u8]) -> Option<Result<(), PlanError>> {
-        let (kind, xid) = (record_type(record)?, xid(record)?);
-        let has_stopped = at > self.last_record;
-        let before = self.previous.replace(at).filter(|_| !has_stopped);
-        let catalog = changed_relation(record, self.server_version).filter(|it| it.database == 0);
-        // `XLOG_DBASE_DROP`. ALTER DATABASE SET TABLESPACE writes it after its commit, without a transaction ID.
-        let removal = (
-            RM_DBASE_ID,
-            if self.server_version >= 150_000 {
-                0x20
-            } else {
-                0x10
-            },
-        );
-        if kind == HEAP_INPLACE && catalog.is_some() {
-            (self.before_update, self.updated) = (before, catalog);
-        } else if kind == HEAP_DELETE && catalog == self.updated {
-            self.deleting.extend(self.before_update.map(|it| (xid, it)));
-        } else if kind == removal && xid != 0 {
-            let first_effect = self.deleting.remove(&xid).or(before);
-            self.dropping.extend(first_effect.map(|it| (xid, it)));
-        } else if let Some(running) = Snapshot::parse(record).and_then(|it| it.running) {
-            // A crash ends a transaction without a record.
-            self.deleting.retain(|xid, _| running.contains(xid));
-        } else if let Some(ended) = ended_transaction(record) {
-            self.deleting.remove(&ended);
-            if !has_stopped {
-                self.dropping.remove(&ended);
-            }
-        }
-        if !has_stopped {
+        self.track_drops(at, record_type(record)?, xid(record)?, record);
+        if at <= self.last_record {
             return None;
         }
         if let Some(&before) = self.dropping.values().min() {
             return Some(Err(PlanError::WithinDropDatabase { before }));
         }
-        self.before_update.take_if(|_| at > self.deletion_due);
-        (self.deleting.is_empty() && self.before_update.is_none()).then_some(Ok(()))
+        if at > self.deletion_due {
+            self.before_update = None;
+        }
+        let may_still_find_drop = !self.deleting.is_empty() || self.before_update.is_some();
+        (!may_still_find_drop).then_some(Ok(()))
+    }
+
+    fn track_drops(&mut self, at: Lsn, kind: (u8, u8), xid: u32, record: &[u8]) {
+        let is_replayed = at <= self.last_record;
+        let previous = self.previous.replace(at);
+        let stop_before_record = if is_replayed { previous } else { None };
+        let shared_catalog = changed_relation(record, self.server_version).filter(|it| it.database == 0);
+        // ALTER DATABASE SET TABLESPACE also removes files, but after its commit and without a transaction ID.
+        let removes_dropped_files = kind == dbase_drop(self.server_version) && xid != 0;
+        if kind == HEAP_INPLACE && shared_catalog.is_some() {
+            self.before_update = stop_before_record;
+            self.updated = shared_catalog;
+        } else if kind == HEAP_DELETE && shared_catalog == self.updated {
+            if let Some(before_update) = self.before_update {
+                self.deleting.insert(xid, before_update);
+            }
+        } else if removes_dropped_files {
+            if let Some(before_first_effect) = self.deleting.remove(&xid).or(stop_before_record) {
+                self.dropping.insert(xid, before_first_effect);
+            }
+        } else if let Some(running) = Snapshot::parse(record).and_then(|it| it.running) {
+            // A crash ends a transaction without a record.
+            self.deleting.retain(|xid, _| running.contains(xid));
+        } else if let Some(ended) = ended_transaction(record) {
+            self.deleting.remove(&ended);
+            if is_replayed {
+                self.dropping.remove(&ended);
+            }
+        }
     }
 }
 

@@ -21,7 +21,7 @@ use crate::wal::page_header::check_segment;
 use crate::wal::wal_check::check_records;
 use crate::wal::wal_name::{Segment, WalName};
 use futures::FutureExt;
-use pg_formats::{Lsn, TimelineId};
+use pg_formats::{Lsn, SystemId, TimelineId};
 use std::path::Path;
 
 /// Plans a restore. For a transaction or restore point, this may read all WAL since the oldest backup, newest first. Calls
@@ -60,7 +60,10 @@ async fn plan_before_invalid_wal(
     inventory: &Inventory,
     request: &RestoreRequest<'_>,
 ) -> Option<RestorePlan> {
-    inventory.damaged.values().flatten().next()?;
+    let has_partly_valid_segment = inventory.damaged.values().any(Option::is_some);
+    if !has_partly_valid_segment {
+        return None;
+    }
     let mut lenient = inventory.clone();
     lenient.damaged.retain(|_, valid_until| valid_until.is_none());
     let plan = plan_reading(read, backups, &lenient, request, &|_| ())
@@ -70,15 +73,14 @@ async fn plan_before_invalid_wal(
         RecoveryTarget::Immediate => backups.iter().find(|it| it.id == plan.backup)?.stop,
         _ => plan.stop?.next_record?,
     };
-    let is_replayed = |&(timeline, number): &_| plan.spans.iter().any(|span| span.contains(timeline, number));
-    let replayed = inventory
+    let replays_invalid_wal = inventory
         .damaged
         .iter()
-        .filter(|(segment, _)| is_replayed(segment));
-    let is_valid = replayed
-        .filter_map(|(_, at)| *at)
-        .all(|valid_until| end <= valid_until);
-    is_valid.then_some(plan)
+        .any(|(&(timeline, number), valid_until)| {
+            valid_until.is_some_and(|valid_until| valid_until < end)
+                && plan.spans.iter().any(|span| span.contains(timeline, number))
+        });
+    (!replays_invalid_wal).then_some(plan)
 }
 
 /// Plans a restore to a target in the segments of `wal_dir` that continue the archive. The plan's `reach` is still the
@@ -93,25 +95,14 @@ pub async fn plan_with_unarchived_wal(
 ) -> Option<RestorePlan> {
     let (timeline, system_id) = (inventory.newest_timeline()?, backups.first()?.system_id);
     let last = inventory.segments.get(&timeline)?.last()?;
-    let read_local = |segment: Segment| async move {
-        let path = wal_dir.join(segment.to_string());
-        let reading = tokio::task::spawn_blocking(move || os_account::read_large(path).ok());
-        let mut content: Vec<u8> = reading.await.ok()??;
-        // This rejects a recycled file, whose page header has another address.
-        check_segment(segment, system_id, &content).ok()?;
-        // The current segment ends with the records of the file's previous use.
-        let start = segment.start(inventory.segment_bytes);
-        if let Err(end) = check_records(start, &content, None) {
-            content
-                .get_mut(usize::try_from(end.at.0.checked_sub(start.0)?).ok()?..)?
-                .fill(0);
-        }
-        Some(content)
-    };
+    let segment_bytes = inventory.segment_bytes;
     let mut extended = inventory.clone();
     for number in last + 1..u64::MAX {
-        let segment = Segment::numbered(timeline, number, inventory.segment_bytes);
-        if read_local(segment).await.is_none() {
+        let segment = Segment::numbered(timeline, number, segment_bytes);
+        if read_unarchived(wal_dir, segment, system_id, segment_bytes)
+            .await
+            .is_none()
+        {
             break;
         }
         extended.segments.entry(timeline).or_default().insert(number);
@@ -121,9 +112,9 @@ pub async fn plan_with_unarchived_wal(
     }
     let read = |segment: Segment| {
         async move {
-            match inventory.has(segment.timeline, segment.number(inventory.segment_bytes)) {
+            match inventory.has(segment.timeline, segment.number(segment_bytes)) {
                 true => read_archived(repository, incarnation, segment).await,
-                false => Ok(read_local(segment).await),
+                false => Ok(read_unarchived(wal_dir, segment, system_id, segment_bytes).await),
             }
         }
         .boxed()
@@ -144,12 +135,40 @@ pub async fn plan_with_unarchived_wal(
     })
 }
 
+/// Reads a segment from `wal_dir`, with zeros after its last valid record. Returns `None` if it is not there.
+async fn read_unarchived(
+    wal_dir: &Path,
+    segment: Segment,
+    system_id: SystemId,
+    segment_bytes: u64,
+) -> Option<Vec<u8>> {
+    let path = wal_dir.join(segment.to_string());
+    let reading = tokio::task::spawn_blocking(move || os_account::read_large(path).ok());
+    let mut content: Vec<u8> = reading.await.ok()??;
+    // This rejects a recycled file, whose page header has another address.
+    check_segment(segment, system_id, &content).ok()?;
+    // The current segment ends with the records of the file's previous use.
+    let start = segment.start(segment_bytes);
+    if let Err(end) = check_records(start, &content, None) {
+        let valid_bytes = usize::try_from(end.at.0.checked_sub(start.0)?).ok()?;
+        content.get_mut(valid_bytes..)?.fill(0);
+    }
+    Some(content)
+}
+
 /// Narrows windows to the times that are possible targets, according to the commits near their ends. The clocks of the
 /// backup's node and of the store can differ from the primary's.
 #[derive(Debug, Default)]
 pub struct WindowTimes {
-    /// The end of the last window's first backup, and the time of the last commit before that.
-    start: Option<(Lsn, Option<i64>)>,
+    /// The start of the window that was read last.
+    start: Option<WindowStart>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct WindowStart {
+    /// The end of the window's first backup.
+    lsn: Lsn,
+    previous_commit_us: Option<i64>,
 }
 
 impl WindowTimes {
@@ -162,13 +181,14 @@ impl WindowTimes {
     ) {
         let read = |segment| read_archived(repository, incarnation, segment).boxed();
         let history = History::new(&read, &|_| (), inventory, window.timeline);
-        if self.start.is_none_or(|(at, _)| at != window.from_lsn) {
+        if self.start.is_none_or(|start| start.lsn != window.from_lsn) {
             let commit = history.last_commit_in(Lsn(0)..window.from_lsn).await;
-            self.start = commit
-                .ok()
-                .map(|commit| (window.from_lsn, commit.map(|(_, micros)| micros)));
+            self.start = commit.ok().map(|commit| WindowStart {
+                lsn: window.from_lsn,
+                previous_commit_us: commit.map(|(_, micros)| micros),
+            });
         }
-        if let Some((_, Some(micros))) = self.start {
+        if let Some(micros) = self.start.and_then(|start| start.previous_commit_us) {
             window.from_ms = window.from_ms.max(micros / 1_000 + 1);
         }
         if let Some(last) = Segment::parse(&window.to) {
@@ -227,24 +247,8 @@ pub(crate) async fn plan_reading(
         RecoveryTarget::Latest | RecoveryTarget::Immediate => planner.plan_unresolved(request.target)?,
         RecoveryTarget::Time(time) => planner.plan_time(*time).await?,
         RecoveryTarget::Lsn(lsn) => planner.plan_lsn(*lsn, side).await?,
-        RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) => {
-            let is_xid = matches!(request.target, RecoveryTarget::Xid(_));
-            let found = locate(read, backups, inventory, &request, progress).await;
-            let found = found.map_err(|error| PlanError::SearchFailed(error.to_string()))?;
-            match found.and_then(|(first, last)| Some((first.at?, last))) {
-                Some((at, later_use)) => RestorePlan {
-                    later_use,
-                    ..planner
-                        .plan_lsn(at, if is_xid { side } else { Side::After })
-                        .await?
-                },
-                None => {
-                    return planner
-                        .plan_unresolved(request.target)
-                        .and(Err(PlanError::TargetNotFound));
-                }
-            }
-        }
+        RecoveryTarget::Xid(_) => planner.plan_xid_or_name(read, progress, side).await?,
+        RecoveryTarget::Name(_) => planner.plan_xid_or_name(read, progress, Side::After).await?,
     };
     let history = History::new(read, progress, inventory, plan.timeline);
     let last_commit = history
@@ -281,16 +285,31 @@ impl Planner<'_, '_> {
         backup.ok_or_else(|| PlanError::NoSuchBackup(plan.backup.clone()))
     }
 
+    async fn plan_xid_or_name(
+        &self,
+        read: &ReadSegment<'_>,
+        progress: &(dyn Fn(&str) + Sync),
+        side: Side,
+    ) -> Result<RestorePlan, PlanError> {
+        let found = locate(read, self.backups, self.inventory, &self.request, progress).await;
+        let found = found.map_err(|error| PlanError::SearchFailed(error.to_string()))?;
+        let Some((TargetLocation { at: Some(at), .. }, later_use)) = found else {
+            self.plan_unresolved(self.request.target)?;
+            return Err(PlanError::TargetNotFound);
+        };
+        let plan = self.plan_lsn(at, side).await?;
+        Ok(RestorePlan { later_use, ..plan })
+    }
+
     async fn plan_lsn(&self, lsn: Lsn, side: Side) -> Result<RestorePlan, PlanError> {
-        match self.history.find_lsn(lsn, side).await?.target {
-            Some(target) => self.plan_to(target).await,
-            None => self
-                .plan_unresolved(self.request.target)
-                .and(Err(PlanError::TooLate {
-                    target: lsn.to_string(),
-                    reach: self.history.last_segment(),
-                })),
-        }
+        let Some(target) = self.history.find_lsn(lsn, side).await?.target else {
+            self.plan_unresolved(self.request.target)?;
+            return Err(PlanError::TooLate {
+                target: lsn.to_string(),
+                reach: self.history.last_segment(),
+            });
+        };
+        self.plan_to(target).await
     }
 
     async fn plan_time(&self, time: i64) -> Result<RestorePlan, PlanError> {

@@ -16,7 +16,8 @@ use crate::repository::Repository;
 use crate::restore::recovery_reader::Content;
 use crate::restore::restore_plan::{RecoveryTarget, RestorePlan};
 use crate::restore::tablespace_records::{
-    TablespaceScan, is_tablespace_creation, parse_split_record, scan_continuation, scan_segment,
+    CreatedTablespace, TablespaceScan, is_tablespace_creation, parse_split_record, scan_continuation,
+    scan_segment,
 };
 use crate::restore::tablespaces;
 use crate::wal::FetchedWal;
@@ -93,6 +94,27 @@ pub struct ForkSegment {
     pub end: Lsn,
 }
 
+impl ForkSegment {
+    /// Finds a substitute for the first segment that `plan` cannot reach, if that belongs to the target timeline. That
+    /// timeline may have no archived segment at all.
+    fn after_reach(plan: &RestorePlan, inventory: &Inventory) -> Option<ForkSegment> {
+        let number = plan.reach_at.1 + 1;
+        if !plan.spans.iter().any(|span| span.contains(plan.timeline, number)) {
+            return None;
+        }
+        let in_parent = match plan.target {
+            RecoveryTarget::Latest => inventory.parent_of_first_segment(plan.timeline, number),
+            _ => None,
+        };
+        let (timeline, end) = inventory.fork_segment_copy(plan.timeline, number).or(in_parent)?;
+        Some(ForkSegment {
+            number,
+            timeline,
+            end,
+        })
+    }
+}
+
 /// The meaning of a missing file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Absence {
@@ -121,16 +143,6 @@ impl RecoveryPlan {
         // Timelines can predate the archive. The server needs no ancestor's history file.
         let timelines = timelines.filter(|timeline| inventory.histories.contains_key(timeline));
         let switches = inventory.histories.values().flat_map(|history| &history.switches);
-        // `reach_at` is the timeline and number of the last reachable segment. If the next one belongs to the target
-        // timeline, which may have no archived segment at all, it may exist on the other side of a fork.
-        let first_missing = plan.reach_at.1 + 1;
-        let fork_copy = Some(plan.timeline)
-            .filter(|timeline| plan.spans.iter().any(|it| it.contains(*timeline, first_missing)))
-            .and_then(|timeline| {
-                let in_parent = inventory.parent_of_first_segment(timeline, first_missing);
-                let in_parent = in_parent.filter(|_| plan.target == RecoveryTarget::Latest);
-                inventory.fork_segment_copy(timeline, first_missing).or(in_parent)
-            });
         RecoveryPlan {
             repository_id: repository.id().to_owned(),
             cluster: incarnation.cluster().to_owned(),
@@ -140,11 +152,7 @@ impl RecoveryPlan {
             spans: plan.spans.clone(),
             reach: plan.reach_at,
             has_wal_after_gap: !plan.holes.is_empty(),
-            fork_copy: fork_copy.map(|(timeline, end)| ForkSegment {
-                number: first_missing,
-                timeline,
-                end,
-            }),
+            fork_copy: ForkSegment::after_reach(plan, inventory),
             throw_away: false,
             to_the_end: plan.target == RecoveryTarget::Latest,
             start: Some(plan.start),
@@ -244,22 +252,8 @@ impl RecoveryPlan {
     ) -> Result<(), Error> {
         self.reject_damage(segment, content, scan.records.clone(), data_dir)?;
         let mut created = scan.tablespace_scan.created.clone();
-        // `cut_off` is the beginning of a record that creates a tablespace and continues in the next segment.
         if let Some(beginning) = &scan.tablespace_scan.cut_off {
-            let next = Segment::numbered(
-                segment.timeline,
-                segment.number(self.segment_bytes.max(1)) + 1,
-                self.segment_bytes.max(1),
-            );
-            let incarnation = IncarnationKey::from_parts(&self.cluster, &self.incarnation);
-            match repository.get_wal(&incarnation, WalName::Segment(next)).await {
-                Ok(next) => created.extend(parse_split_record(beginning, &next.content)),
-                // The next segment is missing. Either recovery never reaches the end of the record, or the segment was
-                // not archived and comes from the old data directory, whose tablespaces were set aside together with
-                // it.
-                Err(error) if error.is_missing() => {}
-                Err(error) => return Err(error),
-            }
+            created.extend(self.read_split_creation(repository, segment, beginning).await?);
         }
         for tablespace in created {
             tablespaces::check_replayed_creation(
@@ -271,6 +265,25 @@ impl RecoveryPlan {
             .map_err(|why| Error::refused(segment, why))?;
         }
         Ok(())
+    }
+
+    /// Parses a tablespace creation that has its `beginning` in `segment`, and its end in the next one.
+    async fn read_split_creation(
+        &self,
+        repository: &Repository,
+        segment: Segment,
+        beginning: &[u8],
+    ) -> Result<Option<CreatedTablespace>, Error> {
+        let segment_bytes = self.segment_bytes.max(1);
+        let next = Segment::numbered(segment.timeline, segment.number(segment_bytes) + 1, segment_bytes);
+        let incarnation = IncarnationKey::from_parts(&self.cluster, &self.incarnation);
+        match repository.get_wal(&incarnation, WalName::Segment(next)).await {
+            Ok(next) => Ok(parse_split_record(beginning, &next.content)),
+            // Either recovery never reaches the end of the record, or the next segment was not archived and comes from
+            // the old data directory, whose tablespaces were set aside together with it.
+            Err(error) if error.is_missing() => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     /// Rejects a segment with damaged records in a recovery without a target. With a target, PostgreSQL itself fails if
@@ -288,27 +301,8 @@ impl RecoveryPlan {
         if !self.to_the_end || self.fork_copy.is_some_and(|copy| copy.number == number) {
             return Ok(());
         }
-        // Load the unfinished record that the previous segment ended with, so that its continuation is checked too.
         let path = data_dir.join(OPEN_RECORD_FILE);
-        let stored = os_account::read(&path).ok();
-        let stored = stored.and_then(|json| serde_json::from_slice::<(TimelineId, OpenRecord)>(&json).ok());
-        // The stored record applies only if the plan reads the previous segment from the record's timeline.
-        let has_previous_segment = |timeline| {
-            self.spans
-                .iter()
-                .any(|span| span.contains(timeline, number.saturating_sub(1)))
-        };
-        let open_record = stored
-            .filter(|(timeline, _)| has_previous_segment(*timeline))
-            .map(|(_, open)| open);
-        // Damage is harmless where the server does not read: before the backup's start, or after the timeline's end.
-        let is_unread = |at: Lsn| {
-            let has_ended = |(timeline, end): &(TimelineId, Lsn)| *timeline == segment.timeline && *end <= at;
-            // Tolerate damage after a fork only in the last segment, because a timeline can continue after a fork, for
-            // example after an in-place restore.
-            let is_last = number >= self.reach.1;
-            self.start.is_some_and(|start| at < start) || (is_last && self.ends.iter().any(has_ended))
-        };
+        let open_record = self.load_open_record(&path, number);
         let head = |limit| {
             content
                 .head(limit)
@@ -317,7 +311,7 @@ impl RecoveryPlan {
         match check_continuation(segment.start(segment_bytes), head, open_record, records)? {
             // The segment is intact, and no record continues in the next one.
             Ok(None) => Ok(()),
-            Err(damage) if is_unread(damage.at) => Ok(()),
+            Err(damage) if self.is_unread(segment, damage.at) => Ok(()),
             Ok(Some(open)) => {
                 // Store the unfinished record for the check of the next segment.
                 let json = serde_json::json!((segment.timeline, open)).to_string();
@@ -325,6 +319,34 @@ impl RecoveryPlan {
             }
             Err(damage) => Err(Error::refused(segment, Refusal::DamagedWal(damage))),
         }
+    }
+
+    /// Returns the unfinished record from the file `path`, if the plan reads the segment before `number` from that
+    /// record's timeline.
+    fn load_open_record(&self, path: &Path, number: u64) -> Option<OpenRecord> {
+        let json = os_account::read(path).ok()?;
+        let (timeline, open) = serde_json::from_slice::<(TimelineId, OpenRecord)>(&json).ok()?;
+        self.replays(timeline, number.saturating_sub(1)).then_some(open)
+    }
+
+    /// Returns whether the server does not read `segment` at `at`: before the backup's start, or after the timeline's
+    /// end.
+    fn is_unread(&self, segment: Segment, at: Lsn) -> bool {
+        if self.start.is_some_and(|start| at < start) {
+            return true;
+        }
+        // A fork counts only in the last segment, because a timeline can continue after a fork, for example after an
+        // in-place restore.
+        let is_last = segment.number(self.segment_bytes.max(1)) >= self.reach.1;
+        is_last
+            && self
+                .ends
+                .iter()
+                .any(|&(timeline, end)| timeline == segment.timeline && end <= at)
+    }
+
+    fn replays(&self, timeline: TimelineId, number: u64) -> bool {
+        self.spans.iter().any(|span| span.contains(timeline, number))
     }
 
     /// Returns whether a missing `segment` marks the regular end of this recovery.
@@ -380,14 +402,7 @@ impl RecoveryPlan {
 
     fn absence_of_segment(&self, segment: Segment) -> Absence {
         let number = segment.number(self.segment_bytes.max(1));
-        let of_timeline = |span: &&SegmentRange| span.timeline == segment.timeline;
-        let contains_number = |span: &&SegmentRange| (span.first..=span.last).contains(&number);
-        if !self
-            .spans
-            .iter()
-            .filter(of_timeline)
-            .any(|span| contains_number(&span))
-        {
+        if !self.replays(segment.timeline, number) {
             return Absence::OutsideHistory;
         }
         let (reach_timeline, reach_number) = self.reach;

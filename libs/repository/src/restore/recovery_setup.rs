@@ -116,62 +116,82 @@ impl RecoverySetup<'_> {
         for path in FILES_TO_REMOVE.map(|name| self.data.join(name)) {
             ignore_not_found(os_account::remove_file(&path)).map_err(Error::file("remove", &path))?;
         }
-        let read = |name: &str| {
-            let path = self.data.join(name);
-            ignore_not_found(os_account::read(&path)).map_err(Error::file("read", &path))
-        };
-        let write = |name: &str, content: &[u8]| {
-            let path = self.data.join(name);
-            os_account::write(&path, content).map_err(Error::file("write", &path))
-        };
-        let plan_json = serde_json::to_vec_pretty(&self.recovery_plan()).map_err(io::Error::other);
-        write(
-            RECOVERY_PLAN_FILE,
-            &plan_json.map_err(Error::file("write", &self.data.join(RECOVERY_PLAN_FILE)))?,
-        )?;
+        self.write_recovery_plan()?;
+        let mut generated = self.settings(pgctl, config_file);
+        generated.retain(|(name, _)| settings.iter().all(|(other, _)| other != name));
+        self.append_to_auto_conf(generated.into_iter().chain(settings))?;
+        let unreadable_certificate = self.override_agent_settings(config_file)?;
+        self.write("recovery.signal", b"")?;
+        Ok(unreadable_certificate)
+    }
 
+    /// Reads a file of the data directory, if it exists.
+    fn read(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
+        let path = self.data.join(name);
+        ignore_not_found(os_account::read(&path)).map_err(Error::file("read", &path))
+    }
+
+    fn write(&self, name: &str, content: &[u8]) -> Result<(), Error> {
+        let path = self.data.join(name);
+        os_account::write(&path, content).map_err(Error::file("write", &path))
+    }
+
+    fn write_recovery_plan(&self) -> Result<(), Error> {
+        let json = serde_json::to_vec_pretty(&self.recovery_plan())
+            .map_err(io::Error::other)
+            .map_err(Error::file("write", &self.data.join(RECOVERY_PLAN_FILE)))?;
+        self.write(RECOVERY_PLAN_FILE, &json)
+    }
+
+    fn append_to_auto_conf(
+        &self,
+        settings: impl Iterator<Item = (&'static str, String)>,
+    ) -> Result<(), Error> {
         // Remove the target of any earlier recovery, because the server rejects multiple targets.
-        let old = read("postgresql.auto.conf")?.unwrap_or_default();
+        let old = self.read("postgresql.auto.conf")?.unwrap_or_default();
         let lines = old.split_inclusive(|byte| *byte == b'\n');
         let kept = lines.filter(|text_line| !text_line.trim_ascii_start().starts_with(b"recovery_target"));
         let mut text: Vec<u8> = kept.flatten().copied().collect();
         text.extend(SETTINGS_HEADING);
-        // Append the generated settings, except those that the caller overrides, and then the caller's.
-        let mut generated = self.settings(pgctl, config_file);
-        generated.retain(|(name, _)| settings.iter().all(|(other, _)| other != name));
-        for (name, value) in generated.into_iter().chain(settings) {
+        for (name, value) in settings {
             text.extend(format!("{name} = {}\n", pg_quote::setting(&value)).bytes());
         }
-        write("postgresql.auto.conf", &text)?;
+        self.write("postgresql.auto.conf", &text)
+    }
 
-        // Append overrides to the agent's settings file, if the backup has one.
-        let mut unreadable_certificate = None;
-        if let Some(mut text) = read(AGENT_SETTINGS)? {
-            let old = String::from_utf8_lossy(&text).into_owned();
-            // Certificates are stored outside the data directory, and the server does not start without them.
-            let files = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file"];
-            let mut files = files.into_iter().filter_map(|name| value_of(&old, name));
-            unreadable_certificate = files
-                .find(|file| os_account::open(self.data.join(file)).is_err())
-                .map(str::to_owned);
-            if unreadable_certificate.is_some() {
-                text.extend(b"ssl = 'off'\n");
-            }
-            if value_of(&old, "recovery_min_apply_delay").is_some() {
-                text.extend(b"recovery_min_apply_delay = '0'\n");
-            }
-            // The prefetcher reads beyond the target, and would stop recovery at a gap that follows it.
-            if !self.plan.holes.is_empty() && self.backup.server_version >= PREFETCH_VERSION {
-                text.extend(b"recovery_prefetch = 'off'\n");
-            }
-            // Without `config_file`, the server uses the handover directory, which is removed when recovery ends.
-            if config_file.is_none() {
-                text.extend(format!("recovery_end_command = '{}'\n", Self::end_command()).bytes());
-            }
-            write(AGENT_SETTINGS, &text)?;
+    /// Appends overrides to the agent's settings file, if the backup has one. Returns the name of an unreadable
+    /// certificate file.
+    fn override_agent_settings(&self, config_file: Option<&Path>) -> Result<Option<String>, Error> {
+        let Some(mut text) = self.read(AGENT_SETTINGS)? else {
+            return Ok(None);
+        };
+        let old = String::from_utf8_lossy(&text).into_owned();
+        // Certificates are stored outside the data directory, and the server does not start without them.
+        let unreadable_certificate = self.unreadable_certificate(&old);
+        if unreadable_certificate.is_some() {
+            text.extend(b"ssl = 'off'\n");
         }
-        write("recovery.signal", b"")?;
+        if value_of(&old, "recovery_min_apply_delay").is_some() {
+            text.extend(b"recovery_min_apply_delay = '0'\n");
+        }
+        // The prefetcher reads beyond the target, and would stop recovery at a gap that follows it.
+        if !self.plan.holes.is_empty() && self.backup.server_version >= PREFETCH_VERSION {
+            text.extend(b"recovery_prefetch = 'off'\n");
+        }
+        // Without `config_file`, the server uses the handover directory, which is removed when recovery ends.
+        if config_file.is_none() {
+            text.extend(format!("recovery_end_command = '{}'\n", Self::end_command()).bytes());
+        }
+        self.write(AGENT_SETTINGS, &text)?;
         Ok(unreadable_certificate)
+    }
+
+    fn unreadable_certificate(&self, settings: &str) -> Option<String> {
+        ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file"]
+            .into_iter()
+            .filter_map(|name| value_of(settings, name))
+            .find(|file| os_account::open(self.data.join(file)).is_err())
+            .map(str::to_owned)
     }
 
     /// Returns the generated settings: the `restore_command`, the recovery target, and those that isolate the server.
@@ -229,27 +249,10 @@ impl RecoverySetup<'_> {
         // directory, which then serves as a repository.
         let readable = self.readable_path();
         let config = RepositoryConfig::directory(&self.config.name, readable.unwrap_or(&directory));
-        let mut copied = 0;
-        if readable.is_none() {
-            let (recovery_plan, target) = (self.recovery_plan(), &self.plan.server_target());
-            // `stage` copies the WAL that the recovery needs into the repository that `config` describes.
-            copied = Box::pin(recovery_plan.stage(
-                self.repository,
-                self.inventory,
-                target,
-                self.backup.stop,
-                &config,
-            ))
-            .await?;
-            // PostgreSQL's prefetcher reads any number of nearly empty segments beyond the target, and would stop
-            // recovery at the end of the copied WAL.
-            if *target != RecoveryTarget::Latest && self.backup.server_version >= PREFETCH_VERSION {
-                let path = self.data.join(AGENT_SETTINGS);
-                os_account::scope(|| File::options().append(true).create(true).open(&path))
-                    .and_then(|mut file| writeln!(file, "recovery_prefetch = 'off'"))
-                    .map_err(Error::file("write", &path))?;
-            }
-        }
+        let copied = match readable {
+            Some(_) => 0,
+            None => self.copy_wal(&config).await?,
+        };
         // Write this file last, so that an interrupted copy cannot be used for a recovery.
         let path = handover_config(self.data);
         // The file has the same `archive.repositories` table as `node.toml`.
@@ -258,6 +261,28 @@ impl RecoverySetup<'_> {
             .map_err(io::Error::other)
             .and_then(|text| os_account::write(&path, text))
             .map_err(Error::file("write", &path))?;
+        Ok(copied)
+    }
+
+    /// Copies the WAL that the recovery needs into the repository `destination`. Returns the number of segments.
+    async fn copy_wal(&self, destination: &RepositoryConfig) -> Result<u64, Error> {
+        let (recovery_plan, target) = (self.recovery_plan(), &self.plan.server_target());
+        let copied = Box::pin(recovery_plan.stage(
+            self.repository,
+            self.inventory,
+            target,
+            self.backup.stop,
+            destination,
+        ))
+        .await?;
+        // PostgreSQL's prefetcher reads any number of nearly empty segments beyond the target, and would stop recovery
+        // at the end of the copied WAL.
+        if *target != RecoveryTarget::Latest && self.backup.server_version >= PREFETCH_VERSION {
+            let path = self.data.join(AGENT_SETTINGS);
+            os_account::scope(|| File::options().append(true).create(true).open(&path))
+                .and_then(|mut file| writeln!(file, "recovery_prefetch = 'off'"))
+                .map_err(Error::file("write", &path))?;
+        }
         Ok(copied)
     }
 }

@@ -6,13 +6,15 @@
 //! reach without a gap. It then checks that the target is not beyond that segment. Finally, it selects the timeline
 //! on which the target lies.
 
-use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
-use crate::backup::chains::{Chains, chain};
+mod backup_choice;
+
+use crate::backup::backup_metadata::BackupMetadata;
+use crate::backup::chains::chain;
 use crate::restore::plan_error::PlanError;
 use crate::restore::timeline_choice::TimelineNote;
-use crate::timestamp::show_briefly;
 use crate::wal::inventory::{Inventory, SegmentRange, WalGap};
 use agent_core::cluster::StopPoint;
+use backup_choice::{Candidates, choose_backup};
 use pg_formats::{Lsn, TimelineId};
 use serde::Serialize;
 
@@ -119,12 +121,15 @@ pub(crate) fn plan_with_location(
     request: &RestoreRequest<'_>,
     location: Option<TargetLocation>,
 ) -> Result<RestorePlan, PlanError> {
-    let plan_with = |avoids_unreliable| {
-        let chosen = choose_backup(backups, inventory, request, location, avoids_unreliable)?;
+    let plan_with = |candidates| {
+        let chosen = choose_backup(backups, inventory, request, location, candidates)?;
         plan_from(backups, inventory, request, location, chosen)
     };
     // An older backup reaches the same target through more WAL, unless that has a gap or the target is the backup's end.
-    plan_with(*request.target != RecoveryTarget::Immediate).or_else(|_| plan_with(false))
+    match request.target {
+        RecoveryTarget::Immediate => plan_with(Candidates::All),
+        _ => plan_with(Candidates::Reliable).or_else(|_| plan_with(Candidates::All)),
+    }
 }
 
 fn plan_from(
@@ -150,14 +155,17 @@ fn plan_from(
         .timeline
         .unwrap_or_else(|| newest_descendant(inventory, chosen));
     let start_timeline = chosen.start_timeline(inventory);
-    let spans = Some(chosen)
-        .filter(|chosen| chosen.can_reach(inventory, timeline))
-        .and_then(|chosen| inventory.recovery_ranges(start_timeline, chosen.start, timeline))
-        .ok_or_else(|| PlanError::NotInHistory {
-            backup: chosen.id.clone(),
-            from: chosen.timeline,
-            to: timeline,
-        })?;
+    let not_in_history = || PlanError::NotInHistory {
+        backup: chosen.id.clone(),
+        from: chosen.timeline,
+        to: timeline,
+    };
+    if !chosen.can_reach(inventory, timeline) {
+        return Err(not_in_history());
+    }
+    let spans = inventory
+        .recovery_ranges(start_timeline, chosen.start, timeline)
+        .ok_or_else(not_in_history)?;
     let reach_at = inventory
         .last_reachable_segment(&spans)
         .ok_or_else(|| PlanError::Incomplete {
@@ -207,12 +215,10 @@ fn check_target_reachable(
     };
     // The end of a timeline whose primary has failed can exist only in the first segment of its successor.
     let next = plan.reach_at.1 + 1;
-    let end = inventory
-        .fork_segment_copy(plan.timeline, next)
-        .filter(|_| plan.holes.is_empty())
-        .map_or(Lsn(next.saturating_mul(inventory.segment_bytes)), |(_, fork)| {
-            fork
-        });
+    let end = match inventory.fork_segment_copy(plan.timeline, next) {
+        Some((_, fork)) if plan.holes.is_empty() => fork,
+        _ => Lsn(next.saturating_mul(inventory.segment_bytes)),
+    };
     match (position, plan.holes.first()) {
         (Some(at), _) if at < end => Ok(()),
         // A target without a position may be anywhere, so assume that it is after the gap.
@@ -227,111 +233,6 @@ fn check_target_reachable(
         }),
         (None, None) => Ok(()),
     }
-}
-
-/// Describes the target if `backup` ended after it.
-fn target_before_end(
-    backup: &BackupMetadata,
-    target: &RecoveryTarget,
-    location: Option<TargetLocation>,
-) -> Option<String> {
-    match (target, location.and_then(|location| location.at)) {
-        (RecoveryTarget::Time(time), Some(at)) => (backup.stop > at).then(|| show_briefly(*time)),
-        (RecoveryTarget::Time(at), None) => (backup.ended_ms > at / 1_000).then(|| show_briefly(*at)),
-        (RecoveryTarget::Lsn(lsn), _) => (backup.stop > *lsn).then(|| lsn.to_string()),
-        (RecoveryTarget::Xid(_) | RecoveryTarget::Name(_), Some(at)) => {
-            (backup.stop > at).then(|| format!("the recovery target at {at}"))
-        }
-        // `Latest` and `Immediate` follow every backup. So does a transaction or restore point that was not found in
-        // the archive, because it can only have been written later.
-        _ => None,
-    }
-}
-
-fn describe_end(backup: &BackupMetadata) -> String {
-    format!(
-        "{} ({})",
-        backup.stop,
-        crate::timestamp::format_millis(backup.ended_ms)
-    )
-}
-
-/// Returns the requested backup, or else the newest complete one in the followed timeline's history. Either must have
-/// ended before the target.
-fn choose_backup<'a>(
-    backups: &'a [BackupMetadata],
-    inventory: &Inventory,
-    request: &RestoreRequest<'_>,
-    location: Option<TargetLocation>,
-    avoids_unreliable: bool,
-) -> Result<&'a BackupMetadata, PlanError> {
-    if let Some(id) = request.backup {
-        let named = backups.iter().find(|backup| backup.id == id);
-        let named = named.ok_or_else(|| PlanError::NoSuchBackup(id.to_owned()))?;
-        return match target_before_end(named, request.target, location) {
-            None => Ok(named),
-            Some(target) => Err(PlanError::EndsAfterTarget {
-                id: id.to_owned(),
-                end: describe_end(named),
-                target,
-            }),
-        };
-    }
-    if backups.is_empty() {
-        return Err(PlanError::NoBackup);
-    }
-    // A newer backup may be on an abandoned timeline, which must never be restored by accident.
-    let followed_timeline = request.timeline.or(inventory.newest_timeline());
-    let is_in_history =
-        |backup: &&BackupMetadata| followed_timeline.is_none_or(|to| backup.can_reach(inventory, to));
-    let complete = complete_backups(backups, inventory);
-    let newest_complete = complete.last().copied();
-    let complete: Vec<&BackupMetadata> = complete.into_iter().filter(is_in_history).collect();
-    let Some(oldest) = complete.first() else {
-        // No backup qualifies, so report the most useful reason.
-        let newest = &backups[backups.len() - 1];
-        let missing = newest.missing_wal(inventory);
-        return Err(
-            match (
-                missing.first(),
-                request.timeline,
-                newest_complete.zip(followed_timeline),
-            ) {
-                // Complete backups exist, but none leads to the cluster's newest timeline.
-                (_, None, Some((newest_complete, newest))) => PlanError::AllBackupsAbandoned {
-                    newest,
-                    backup: newest_complete.id.clone(),
-                    timeline: newest_complete.timeline,
-                },
-                // The newest backup lacks some of its WAL.
-                (Some(gap), ..) => PlanError::Incomplete {
-                    id: newest.id.clone(),
-                    first: gap.first.clone(),
-                    last: gap.last.clone(),
-                },
-                // The newest backup has its WAL, but does not lead to the requested timeline.
-                (None, Some(to), _) => PlanError::NotInHistory {
-                    backup: newest.id.clone(),
-                    from: newest.timeline,
-                    to,
-                },
-                (None, None, None) => PlanError::NoBackup,
-            },
-        );
-    };
-    let chains = Chains::new(backups);
-    let is_wanted = |backup: &&BackupMetadata| {
-        target_before_end(backup, request.target, location).is_none()
-            && !(avoids_unreliable && chains.unreliable(&backup.id).is_some())
-    };
-    complete
-        .iter()
-        .copied()
-        .rfind(is_wanted)
-        .ok_or_else(|| PlanError::TooEarly {
-            target: target_before_end(oldest, request.target, location).unwrap_or_default(),
-            oldest: describe_end(oldest),
-        })
 }
 
 /// Returns the highest timeline that descends from the backup, which is the one that the cluster used last.
@@ -353,47 +254,55 @@ fn narrow_to_target_timeline(
     backup: &BackupMetadata,
     location: Option<TargetLocation>,
 ) -> RestorePlan {
-    let history = inventory.histories.get(&plan.timeline);
-    // Each switch names an ancestor of the planned timeline, and the LSN `end` at which it was left.
-    let mut switches = history.into_iter().flat_map(|history| &history.switches);
-    // Determine the timeline and the position at which recovery will stop, if possible.
-    let stop_point = match (&plan.target, location) {
-        (RecoveryTarget::Immediate, _) => Some((backup.timeline, Lsn(backup.stop.0.saturating_sub(1)))),
-        (_, Some(location)) => location.at.map(|at| (location.timeline, at)),
-        // Without a search, a segment that contains a fork is attributed to the later timeline.
-        (RecoveryTarget::Lsn(lsn), None) => switches
-            .find(|switch| inventory.segment_number(*lsn) < inventory.segment_number(switch.end))
-            .map(|switch| (switch.timeline, *lsn)),
-        // Without a search, the position of any other target is unknown.
-        _ => None,
+    let Some((timeline, at)) = stop_position(&plan, inventory, backup, location) else {
+        return plan;
     };
-    // Keep the plan unless that timeline is the backup's or a later one, and precedes the planned timeline.
-    let Some((timeline, at)) =
-        stop_point.filter(|(stop_timeline, _)| (backup.timeline..plan.timeline).contains(stop_timeline))
+    if !(backup.timeline..plan.timeline).contains(&timeline) {
+        return plan;
+    }
+    let Some(spans) = inventory.recovery_ranges(backup.start_timeline(inventory), backup.start, timeline)
     else {
         return plan;
     };
-    // Switch only if that timeline's WAL reaches the target's segment, possibly through the copy with which the next
-    // timeline begins.
-    let target_segment = inventory.segment_number(at);
-    let spans = inventory.recovery_ranges(backup.start_timeline(inventory), backup.start, timeline);
-    let candidate = spans.and_then(|spans| Some((inventory.last_reachable_segment(&spans)?, spans)));
-    let reaches_target = |reach: u64| {
-        reach >= target_segment
-            || (reach + 1 == target_segment
-                && inventory.fork_segment_copy(timeline, target_segment).is_some())
+    let Some(reach_at @ (reach_timeline, reach)) = inventory.last_reachable_segment(&spans) else {
+        return plan;
     };
-    match candidate.filter(|(reach, _)| reaches_target(reach.1)) {
-        None => plan,
-        Some((reach_at, spans)) => RestorePlan {
-            timeline,
-            reach: inventory.segment_name(reach_at.0, reach_at.1),
-            reach_at,
-            reach_ms: inventory.written_ms.get(&reach_at).copied(),
-            segments: reach_at.1 + 1 - inventory.segment_number(backup.start),
-            spans,
-            ..plan
-        },
+    // The target's segment may exist only as the copy with which the next timeline begins.
+    let target_segment = inventory.segment_number(at);
+    let reaches_target = reach >= target_segment
+        || (reach + 1 == target_segment && inventory.fork_segment_copy(timeline, target_segment).is_some());
+    if !reaches_target {
+        return plan;
+    }
+    RestorePlan {
+        timeline,
+        reach: inventory.segment_name(reach_timeline, reach),
+        reach_at,
+        reach_ms: inventory.written_ms.get(&reach_at).copied(),
+        segments: reach + 1 - inventory.segment_number(backup.start),
+        spans,
+        ..plan
+    }
+}
+
+/// Returns the timeline and the position at which recovery will stop, if they are known.
+fn stop_position(
+    plan: &RestorePlan,
+    inventory: &Inventory,
+    backup: &BackupMetadata,
+    location: Option<TargetLocation>,
+) -> Option<(TimelineId, Lsn)> {
+    match (&plan.target, location) {
+        (RecoveryTarget::Immediate, _) => Some((backup.timeline, Lsn(backup.stop.0.saturating_sub(1)))),
+        (_, Some(location)) => Some((location.timeline, location.at?)),
+        // Without a search, a segment that contains a fork is attributed to the later timeline.
+        (RecoveryTarget::Lsn(lsn), None) => {
+            let mut ancestors = inventory.histories.get(&plan.timeline)?.switches.iter();
+            let ancestor =
+                ancestors.find(|it| inventory.segment_number(*lsn) < inventory.segment_number(it.end))?;
+            Some((ancestor.timeline, *lsn))
+        }
+        _ => None,
     }
 }
 
