@@ -66,6 +66,15 @@ pub enum KeepReason {
     NeededBy(String),
 }
 
+impl KeepReason {
+    fn opens_restore_window(&self) -> bool {
+        matches!(
+            self,
+            KeepReason::Last | KeepReason::Within | KeepReason::BeginsWindow | KeepReason::Newest
+        )
+    }
+}
+
 /// A backup that the policy keeps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct KeptBackup {
@@ -118,7 +127,7 @@ pub struct RetentionDecision {
 #[must_use]
 pub fn decide(policy: &RetentionPolicy, input: &RetentionInput<'_>) -> RetentionDecision {
     let mut selector = Selector::apply(policy, input, BTreeMap::new());
-    let (mut wal, mut needed) = selector.unneeded_wal();
+    let mut wal = selector.select_wal();
     // Damage can be repaired, and a report of it can be wrong. So it makes the policy keep more, but never less.
     if !input.inventory.damaged.is_empty() {
         let mut inventory = input.inventory.clone();
@@ -127,19 +136,13 @@ pub fn decide(policy: &RetentionPolicy, input: &RetentionInput<'_>) -> Retention
             inventory: &inventory,
             ..*input
         };
-        let other = Selector::apply(policy, &repaired, selector.reasons);
-        let (unneeded, also_needed) = other.unneeded_wal();
-        selector.reasons = other.reasons;
-        let unneeded = Vec::from_iter(unneeded.iter().map(|it| it.span));
-        let spans = wal
-            .iter()
-            .flat_map(|it| it.span.without(&it.span.without(&unneeded)));
-        wal = spans.map(|span| ExpiredWal::of(&inventory, span)).collect();
-        needed.extend(also_needed);
+        let if_repaired = Selector::apply(policy, &repaired, selector.reasons);
+        wal.also_keep(if_repaired.select_wal(), &inventory);
+        selector.reasons = if_repaired.reasons;
     }
     let mut decision = RetentionDecision {
-        wal,
-        needed,
+        wal: wal.expired,
+        needed: wal.needed,
         ..RetentionDecision::default()
     };
     for entry in input.backups {
@@ -155,6 +158,26 @@ pub fn decide(policy: &RetentionPolicy, input: &RetentionInput<'_>) -> Retention
         }
     }
     decision
+}
+
+struct WalSelection {
+    expired: Vec<ExpiredWal>,
+    needed: Vec<SegmentRange>,
+}
+
+impl WalSelection {
+    /// Expires only the WAL that `other` expires too, and needs the WAL that either needs.
+    fn also_keep(&mut self, other: WalSelection, inventory: &Inventory) {
+        let expired_by_other = Vec::from_iter(other.expired.iter().map(|it| it.span));
+        let mut expired_by_both = Vec::new();
+        for ExpiredWal { span, .. } in &self.expired {
+            let kept_by_other = span.without(&expired_by_other);
+            let common = span.without(&kept_by_other).into_iter();
+            expired_by_both.extend(common.map(|span| ExpiredWal::of(inventory, span)));
+        }
+        self.expired = expired_by_both;
+        self.needed.extend(other.needed);
+    }
 }
 
 /// Collects the reasons to keep each backup.
@@ -413,54 +436,55 @@ impl<'a> Selector<'a> {
     /// A segment expires if no kept backup needs it and it was archived before the horizon: the start time of the
     /// oldest backup that opens a restore window. Segments archived later may belong to a timeline whose history file
     /// has not arrived yet.
-    fn unneeded_wal(&self) -> (Vec<ExpiredWal>, Vec<SegmentRange>) {
+    fn select_wal(&self) -> WalSelection {
         let inventory = self.input.inventory;
-        let kept = |entry: &&BackupMetadata| self.reasons.contains_key(&entry.id);
-        let opens_a_window = |entry: &&&BackupMetadata| {
-            self.reasons.get(&entry.id).is_some_and(|reasons| {
-                reasons.iter().any(|reason| {
-                    matches!(
-                        reason,
-                        KeepReason::Last | KeepReason::Within | KeepReason::BeginsWindow | KeepReason::Newest
-                    )
-                })
-            })
-        };
         let mut needed = Vec::new();
-        for entry in self.input.backups.iter().filter(kept) {
-            needed.extend(entry.required_wal(inventory));
+        for entry in self.input.backups {
+            if self.reasons.contains_key(&entry.id) {
+                needed.extend(entry.required_wal(inventory));
+            }
         }
-        let openers = Vec::from_iter(self.restorable.iter().filter(opens_a_window).copied());
+        let mut openers = self.restorable.clone();
+        openers.retain(|entry| self.opens_restore_window(entry));
         needed.extend(reachable_wal(&openers, inventory));
         let needed = SegmentRange::merge(needed);
-        let horizon = openers.iter().map(|entry| entry.begun_ms).min();
-        // Without a horizon, no WAL is known to be unneeded. The exception is a cluster that an upgrade has replaced:
-        // all of its WAL counts as old enough.
-        let horizon_after_upgrade = (!self.input.successors.is_empty()).then_some(i64::MAX);
-        let Some(horizon) = horizon.or(horizon_after_upgrade) else {
-            return (Vec::new(), needed);
+        let expired = match openers.iter().map(|entry| entry.begun_ms).min() {
+            Some(horizon_ms) => unneeded_wal_before(horizon_ms, &needed, inventory),
+            // Without a horizon, no WAL is known to be unneeded.
+            None if self.input.successors.is_empty() => Vec::new(),
+            // All WAL of a cluster that an upgrade has replaced counts as old enough.
+            None => unneeded_wal_before(i64::MAX, &needed, inventory),
         };
-        // On each timeline, collect the segments that are unneeded and older than the horizon into ranges.
-        let mut expired_wal = Vec::new();
-        for (timeline, numbers) in &inventory.segments {
-            let stored_before = |number: &u64| {
-                let written = inventory.written_ms.get(&(*timeline, *number));
-                written.is_some_and(|written| *written < horizon)
-            };
-            let whole = SegmentRange {
-                timeline: *timeline,
-                first: 0,
-                last: u64::MAX,
-            };
-            let unneeded = whole.without(&needed).into_iter();
-            let unneeded = unneeded
-                .flat_map(|span| numbers.range(span.first..=span.last))
-                .filter(stored_before);
-            let spans = ranges_from_numbers(*timeline, unneeded).into_iter();
-            expired_wal.extend(spans.map(|span| ExpiredWal::of(inventory, span)));
-        }
-        (expired_wal, needed)
+        WalSelection { expired, needed }
     }
+
+    fn opens_restore_window(&self, entry: &BackupMetadata) -> bool {
+        let reasons = self.reasons.get(&entry.id);
+        reasons.is_some_and(|reasons| reasons.iter().any(KeepReason::opens_restore_window))
+    }
+}
+
+/// Returns the segments outside `needed` that were archived before `horizon_ms`.
+fn unneeded_wal_before(horizon_ms: i64, needed: &[SegmentRange], inventory: &Inventory) -> Vec<ExpiredWal> {
+    let mut expired_wal = Vec::new();
+    for (timeline, numbers) in &inventory.segments {
+        let is_old_enough = |number: &u64| {
+            let written = inventory.written_ms.get(&(*timeline, *number));
+            written.is_some_and(|written| *written < horizon_ms)
+        };
+        let whole = SegmentRange {
+            timeline: *timeline,
+            first: 0,
+            last: u64::MAX,
+        };
+        let unneeded = whole.without(needed).into_iter();
+        let unneeded = unneeded
+            .flat_map(|span| numbers.range(span.first..=span.last))
+            .filter(is_old_enough);
+        let spans = ranges_from_numbers(*timeline, unneeded).into_iter();
+        expired_wal.extend(spans.map(|span| ExpiredWal::of(inventory, span)));
+    }
+    expired_wal
 }
 
 /// Returns the WAL that a recovery from any of `backups` can replay, on every timeline that it can reach.

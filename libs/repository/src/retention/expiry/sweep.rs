@@ -49,25 +49,38 @@ struct FinalCheck {
 impl FinalCheck {
     fn reason_to_keep(&self, expiring: &ExpiringBackup) -> Option<String> {
         let id = &expiring.backup;
-        let reason = match (expiring.finished, self.finished.contains_key(id)) {
-            (false, true) => "the backup has since finished",
-            (true, _) if self.finished.values().flatten().any(|parent| parent == id) => {
-                "an incremental backup depends on the backup"
-            }
-            (true, true) if !self.deletable.contains(id) => {
-                "the backup is now pinned or retained by the policy"
+        let has_metadata = self.finished.contains_key(id);
+        if expiring.finished {
+            if self.finished.values().flatten().any(|parent| parent == id) {
+                return Some("an incremental backup depends on the backup".to_owned());
             }
             // If a concurrent run has deleted the metadata, the remaining objects must still be deleted.
-            (true, false) => return None,
-            _ => {
-                let running = self.reused.get(id)?;
-                return Some(format!(
-                    "unfinished backup \"{running}\" uses its blocks, and may still be running"
-                ));
+            if !has_metadata {
+                return None;
             }
-        };
-        Some(reason.to_owned())
+            if !self.deletable.contains(id) {
+                return Some("the backup is now pinned or retained by the policy".to_owned());
+            }
+        } else if has_metadata {
+            return Some("the backup has since finished".to_owned());
+        }
+        let running = self.reused.get(id)?;
+        Some(format!(
+            "unfinished backup \"{running}\" uses its blocks, and may still be running"
+        ))
     }
+}
+
+/// Returns a reason to defer a deletion whose marker was created at `begun`, if it is too old to be relied on.
+fn time_limit_exceeded(begun: Instant) -> Option<String> {
+    (begun.elapsed() > CHECK_TIME_LIMIT).then(|| {
+        format!(
+            "checking whether the backup is still needed took {} s (limit: {} s): the storage is \
+             slow or holds very many pins and drill results; the next run will retry",
+            begun.elapsed().as_secs(),
+            CHECK_TIME_LIMIT.as_secs()
+        )
+    })
 }
 
 /// The state of one retention run while it marks and deletes objects.
@@ -188,63 +201,73 @@ impl Sweeper<'_> {
         batch: &[ExpiringBackup],
         deletable: Deletable<'_>,
     ) -> Result<(), Error> {
-        let (repository, incarnation, begun) = (self.repository, self.incarnation, Instant::now());
-        let mut markers = Vec::new();
+        let begun = Instant::now();
+        let markers = self.create_deletion_markers(batch).await?;
+        let mut check = self.final_check(snapshot, deletable).await?;
+        let mut without_metadata = Vec::new();
+        for (expiring, marker) in batch.iter().zip(markers) {
+            let id = &expiring.backup;
+            let too_slow = time_limit_exceeded(begun);
+            if let Some(why) = check.reason_to_keep(expiring).or(too_slow) {
+                self.has_spared_parent |= expiring.finished && check.reused.contains_key(id);
+                self.defer(id, why, marker).await?;
+                continue;
+            }
+            if expiring.finished {
+                self.repository.delete(&self.incarnation.backup(id)).await?;
+                check.finished.remove(id);
+                self.deleted.objects += 1;
+            }
+            without_metadata.push(id);
+        }
+        let data_keys = self.repository.list(&self.incarnation.keys()).await?;
+        for id in without_metadata {
+            self.delete_remains(id, &data_keys).await?;
+            self.delete_marks(snapshot, id).await?;
+            self.deleted.backups.push(id.clone());
+        }
+        Ok(())
+    }
+
+    async fn create_deletion_markers(&self, batch: &[ExpiringBackup]) -> Result<Vec<CreateOutcome>, Error> {
+        let mut outcomes = Vec::new();
         for ExpiringBackup { backup, due_ms, .. } in batch {
             let tombstone = Tombstone {
                 backup: backup.clone(),
                 marked_ms: self.now_ms,
                 due_ms: *due_ms,
             };
-            markers.push(
-                repository
-                    .create_json(
-                        incarnation.deletion_marker(backup),
-                        Kind::Mark,
-                        backup,
-                        &tombstone,
-                    )
-                    .await?,
-            );
+            let key = self.incarnation.deletion_marker(backup);
+            let outcome = self
+                .repository
+                .create_json(key, Kind::Mark, backup, &tombstone)
+                .await?;
+            outcomes.push(outcome);
         }
-        let (mut check, mut deleted) = (self.final_check(snapshot, deletable).await?, Vec::new());
-        for (expiring, marker) in batch.iter().zip(markers) {
-            let id = &expiring.backup;
-            let too_slow = (begun.elapsed() > CHECK_TIME_LIMIT).then(|| {
-                format!(
-                    "checking whether the backup is still needed took {} s (limit: {} s): the storage is \
-                     slow or holds very many pins and drill results; the next run will retry",
-                    begun.elapsed().as_secs(),
-                    CHECK_TIME_LIMIT.as_secs()
-                )
-            });
-            if let Some(why) = check.reason_to_keep(expiring).or(too_slow) {
-                self.has_spared_parent |= expiring.finished && check.reused.contains_key(id);
-                self.deferred.push(DeferredDeletion {
-                    backup: id.clone(),
-                    why,
-                });
-                // Remove the deletion marker only if this run created it, because a concurrent run may rely on it.
-                if marker == CreateOutcome::New {
-                    repository.delete(&incarnation.deletion_marker(id)).await?;
-                }
-                continue;
-            }
-            if expiring.finished {
-                repository.delete(&incarnation.backup(id)).await?;
-                check.finished.remove(id);
-                self.deleted.objects += 1;
-            }
-            deleted.push(id);
+        Ok(outcomes)
+    }
+
+    async fn defer(&mut self, id: &str, why: String, marker: CreateOutcome) -> Result<(), Error> {
+        self.deferred.push(DeferredDeletion {
+            backup: id.to_owned(),
+            why,
+        });
+        // Remove the deletion marker only if this run created it, because a concurrent run may rely on it.
+        if marker == CreateOutcome::New {
+            self.repository
+                .delete(&self.incarnation.deletion_marker(id))
+                .await?;
         }
-        let data_keys = repository.list(&incarnation.keys()).await?;
-        for id in deleted {
-            self.delete_remains(id, &data_keys).await?;
-            let backup = snapshot.backups.iter().find(|backup| backup.id == *id);
-            for mark in backup.map(|backup| backup.marks.clone()).unwrap_or_default() {
-                repository.delete(&mark.key(incarnation, id)).await?;
-            }
-            self.deleted.backups.push(id.clone());
+        Ok(())
+    }
+
+    /// Deletes the objects that hold the `marks` of a finished backup.
+    async fn delete_marks(&self, snapshot: &RetentionSnapshot, id: &str) -> Result<(), Error> {
+        let Some(backup) = snapshot.backups.iter().find(|backup| backup.id == id) else {
+            return Ok(());
+        };
+        for mark in &backup.marks {
+            self.repository.delete(&mark.key(self.incarnation, id)).await?;
         }
         Ok(())
     }
@@ -280,18 +303,14 @@ impl Sweeper<'_> {
     }
 
     async fn reused_backups(&self, snapshot: &RetentionSnapshot) -> Result<BTreeMap<String, String>, Error> {
-        let mut ids = BTreeSet::from_iter(
-            self.repository
-                .store
-                .list_dirs(&self.incarnation.backups())
-                .await?,
-        );
-        for known in snapshot
-            .backups
-            .iter()
-            .map(|it| &it.id)
-            .chain(&self.deleted.backups)
-        {
+        let directories = self
+            .repository
+            .store
+            .list_dirs(&self.incarnation.backups())
+            .await?;
+        let mut ids = BTreeSet::from_iter(directories);
+        let finished = snapshot.backups.iter().map(|it| &it.id);
+        for known in finished.chain(&self.deleted.backups) {
             ids.remove(known);
         }
         let mut reused = BTreeMap::new();
@@ -300,10 +319,15 @@ impl Sweeper<'_> {
             let is_active = snapshot.running_backups.contains(&id)
                 || written_ms.is_some_and(|ms| ms.abs_diff(self.now_ms) < RUNNING_MS);
             for attempt in attempts(self.repository, self.incarnation, &id).await? {
-                let is_new = Some(attempt.begun_ms) > written_ms;
-                let own_blocks = is_new.then(|| id.clone());
-                let parent = attempt.parent.filter(|_| is_new || is_active);
-                reused.extend(own_blocks.into_iter().chain(parent).map(|it| (it, id.clone())));
+                let began_after_snapshot = written_ms.is_none_or(|ms| attempt.begun_ms > ms);
+                if began_after_snapshot {
+                    reused.insert(id.clone(), id.clone());
+                }
+                if let Some(parent) = attempt.parent
+                    && (began_after_snapshot || is_active)
+                {
+                    reused.insert(parent, id.clone());
+                }
             }
         }
         Ok(reused)

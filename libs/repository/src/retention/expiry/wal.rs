@@ -13,7 +13,7 @@ use crate::repository::Repository;
 use crate::retention::RetentionDecision;
 use crate::retention::pins;
 use crate::wal::inventory::{SegmentRange, ranges_from_numbers};
-use crate::wal::wal_name::WalName;
+use crate::wal::wal_name::{Segment, WalName};
 use pg_formats::TimelineId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +25,15 @@ struct WalMark {
     due_ms: i64,
     spans: Vec<SegmentRange>,
 }
+
+/// A mark whose grace period is over.
+struct DueMark {
+    key: String,
+    spans: Vec<SegmentRange>,
+}
+
+/// The numbers of some segments of each timeline.
+type SegmentNumbers = BTreeMap<TimelineId, BTreeSet<u64>>;
 
 /// Records the WAL ranges that retention has deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,29 +59,14 @@ pub(super) async fn mark_and_sweep(
     let (repository, incarnation) = (sweeper.repository, sweeper.incarnation);
     let expired_ranges: Vec<SegmentRange> = decision.wal.iter().map(|range| range.span).collect();
     let marks: Vec<(String, WalMark)> = repository.read_all(&incarnation.wal_marks()).await?;
-    // `marked` collects the ranges that have a mark. `due` collects the key and ranges of each mark that is due.
     let mut marked = Vec::new();
     let mut due = Vec::new();
     for (key, mark) in marks {
-        let still_expired = intersection(&mark.spans, &expired_ranges);
-        let mut key = key;
-        if still_expired != merged(mark.spans.iter().copied()) {
-            // Drop the ranges that are now retained or already deleted. If one expires again, its grace period
-            // restarts.
-            let stale_key = key;
-            key = write_mark(
-                sweeper,
-                &WalMark {
-                    spans: still_expired.clone(),
-                    ..mark
-                },
-            )
-            .await?;
-            repository.delete(&stale_key).await?;
-        }
-        marked.extend(still_expired.iter().copied());
+        let spans = intersection(&mark.spans, &expired_ranges);
+        let key = trim_mark(sweeper, key, &mark, &spans).await?;
+        marked.extend(spans.iter().copied());
         if sweeper.policy.due_ms(Some(mark.due_ms), sweeper.now_ms) <= sweeper.now_ms {
-            due.push((key, still_expired));
+            due.push(DueMark { key, spans });
         }
     }
     // Mark the newly expired ranges. Without a grace period, they are due immediately.
@@ -84,20 +78,43 @@ pub(super) async fn mark_and_sweep(
         let mark = WalMark {
             marked_ms: sweeper.now_ms,
             due_ms: sweeper.now_ms.saturating_add(sweeper.policy.grace.ms),
-            spans: unmarked.clone(),
+            spans: unmarked,
         };
         let key = write_mark(sweeper, &mark).await?;
         if mark.due_ms <= sweeper.now_ms {
-            due.push((key, unmarked));
+            due.push(DueMark {
+                key,
+                spans: mark.spans,
+            });
         }
     }
     // Delete the WAL that is due, and then its marks.
-    let spans = merged(due.iter().flat_map(|(_, spans)| spans.iter().copied()));
+    let spans = merged(due.iter().flat_map(|mark| mark.spans.iter().copied()));
     sweep(sweeper, snapshot, &spans).await?;
-    for (key, _) in due {
-        repository.delete(&key).await?;
+    for mark in due {
+        repository.delete(&mark.key).await?;
     }
     Ok(())
+}
+
+/// Replaces the mark `key` if some of its ranges are now retained or already deleted. If such a range expires again,
+/// its grace period restarts. Returns the mark's current key.
+async fn trim_mark(
+    sweeper: &Sweeper<'_>,
+    key: String,
+    mark: &WalMark,
+    still_expired: &[SegmentRange],
+) -> Result<String, Error> {
+    if merged(mark.spans.iter().copied()) == still_expired {
+        return Ok(key);
+    }
+    let trimmed = WalMark {
+        spans: still_expired.to_vec(),
+        ..*mark
+    };
+    let new_key = write_mark(sweeper, &trimmed).await?;
+    sweeper.repository.delete(&key).await?;
+    Ok(new_key)
 }
 
 /// Stores `mark` under a new random name, and returns its key.
@@ -117,22 +134,8 @@ async fn sweep(
     snapshot: &RetentionSnapshot,
     spans: &[SegmentRange],
 ) -> Result<(), Error> {
-    // The snapshot is this run's listing of the repository, and its inventory lists the archived segments.
     let inventory = &snapshot.inventory;
-    // A backup that is marked for deletion can still be retained after all, so it keeps its WAL until it is deleted.
-    let needed: Vec<SegmentRange> = snapshot
-        .backups
-        .iter()
-        .flat_map(|entry| entry.required_wal(inventory))
-        .collect();
-    let mut to_delete: BTreeMap<TimelineId, BTreeSet<u64>> = BTreeMap::new();
-    for span in spans.iter().flat_map(|span| span.without(&needed)) {
-        if let Some(archived) = inventory.segments.get(&span.timeline) {
-            let numbers = archived.range(span.first..=span.last);
-            to_delete.entry(span.timeline).or_default().extend(numbers);
-        }
-    }
-    to_delete.retain(|_, numbers| !numbers.is_empty());
+    let to_delete = deletable_segments(snapshot, spans);
     if to_delete.is_empty() {
         return Ok(());
     }
@@ -153,11 +156,27 @@ async fn sweep(
     sweep_related_files(sweeper, snapshot, &to_delete).await
 }
 
+fn deletable_segments(snapshot: &RetentionSnapshot, spans: &[SegmentRange]) -> SegmentNumbers {
+    let inventory = &snapshot.inventory;
+    // A backup that is marked for deletion can still be retained after all, so it keeps its WAL until it is deleted.
+    let needed: Vec<SegmentRange> = snapshot
+        .backups
+        .iter()
+        .flat_map(|entry| entry.required_wal(inventory))
+        .collect();
+    let mut to_delete = SegmentNumbers::new();
+    for span in spans.iter().flat_map(|span| span.without(&needed)) {
+        if let Some(archived) = inventory.segments.get(&span.timeline) {
+            let numbers = archived.range(span.first..=span.last);
+            to_delete.entry(span.timeline).or_default().extend(numbers);
+        }
+    }
+    to_delete.retain(|_, numbers| !numbers.is_empty());
+    to_delete
+}
+
 /// Records the segments to delete, merged with all earlier records, and then removes those records.
-async fn record_deletion(
-    sweeper: &Sweeper<'_>,
-    deleted: &BTreeMap<TimelineId, BTreeSet<u64>>,
-) -> Result<(), Error> {
+async fn record_deletion(sweeper: &Sweeper<'_>, deleted: &SegmentNumbers) -> Result<(), Error> {
     let (repository, incarnation) = (sweeper.repository, sweeper.incarnation);
     let older: Vec<(String, ExpiredWalRecord)> = repository.read_all(&incarnation.expired()).await?;
     let new_ranges = deleted
@@ -182,7 +201,7 @@ async fn record_deletion(
 async fn sweep_related_files(
     sweeper: &mut Sweeper<'_>,
     snapshot: &RetentionSnapshot,
-    deleted: &BTreeMap<TimelineId, BTreeSet<u64>>,
+    deleted: &SegmentNumbers,
 ) -> Result<(), Error> {
     let segment_bytes = snapshot.inventory.segment_bytes;
     // A replaced incarnation without backups also loses the timelines that have nothing but a partial segment.
@@ -195,21 +214,11 @@ async fn sweep_related_files(
         incarnation.repair_records(),
     ] {
         for listed in sweeper.repository.list(&dir).await? {
-            // Find the segment that the object belongs to. A `Label` is a backup history file.
-            let wal_name = listed.key.split('/').rev().find_map(WalName::parse);
-            let Some(WalName::Label(segment, _) | WalName::Partial(segment) | WalName::Segment(segment)) =
-                wal_name
-            else {
+            let Some(segment) = segment_of(&listed.key) else {
                 continue;
             };
             let number = segment.number(segment_bytes);
-            // An object goes if its segment is no later than the last one deleted on its timeline, and is itself gone.
-            let is_in_deleted_range = deleted
-                .get(&segment.timeline)
-                .and_then(|numbers| numbers.last())
-                // An old timeline ends in a partial segment, which immediately follows the deleted ones.
-                .is_some_and(|last| number <= last.saturating_add(1));
-            if (is_in_deleted_range || is_retired)
+            if (is_retired || is_up_to_last_deleted(segment.timeline, number, deleted))
                 && !snapshot.may_still_have(segment.timeline, number, deleted)
             {
                 sweeper.deleted.stored_bytes += listed.bytes;
@@ -220,15 +229,24 @@ async fn sweep_related_files(
     sweeper.delete_all(keys).await
 }
 
+/// Returns the segment that a backup history file, partial segment or repair record belongs to.
+fn segment_of(key: &str) -> Option<Segment> {
+    match key.split('/').rev().find_map(WalName::parse)? {
+        WalName::Label(segment, _) | WalName::Partial(segment) | WalName::Segment(segment) => Some(segment),
+        WalName::History(_) => None,
+    }
+}
+
+/// Also holds for the segment just after the last deleted one, because an old timeline ends in a partial segment.
+fn is_up_to_last_deleted(timeline: TimelineId, number: u64, deleted: &SegmentNumbers) -> bool {
+    let last_deleted = deleted.get(&timeline).and_then(|numbers| numbers.last());
+    last_deleted.is_some_and(|last| number <= last.saturating_add(1))
+}
+
 impl RetentionSnapshot {
     /// Returns whether the segment may still be in the archive after `deleted` is removed. A snapshot does not list all
     /// WAL: `unlisted` describes the part that it skipped, which may contain the segment too.
-    fn may_still_have(
-        &self,
-        timeline: TimelineId,
-        number: u64,
-        deleted: &BTreeMap<TimelineId, BTreeSet<u64>>,
-    ) -> bool {
+    fn may_still_have(&self, timeline: TimelineId, number: u64, deleted: &SegmentNumbers) -> bool {
         let was_deleted = deleted
             .get(&timeline)
             .is_some_and(|numbers| numbers.contains(&number));
