@@ -4,23 +4,18 @@
 //! timeline's history has one entry in `switches` for each ancestor, oldest first: the ancestor's `timeline`, and the
 //! LSN `end` at which the next timeline forked from it.
 
-use crate::damage::Damage;
-use crate::error::Error;
-use crate::format::envelope::HEADER_MAX;
-use crate::format::layout::IncarnationKey;
-use crate::repository::Repository;
-use crate::store::ListedObject;
-use crate::wal::discarded_wal::{DiscardedWal, discarded_wal_records};
+mod loading;
+
+pub use loading::inventory;
+pub(crate) use loading::{HistoryFile, without_segments};
+
+use crate::wal::discarded_wal::DiscardedWal;
 use crate::wal::segment_set::SegmentSet;
-use crate::wal::wal_name::{Segment, WalName};
-use agent_core::timeline_mark::{TimelineMark, TimelineMarks};
-use futures::{StreamExt, TryStreamExt};
+use crate::wal::wal_name::Segment;
+use agent_core::timeline_mark::TimelineMarks;
 use pg_formats::{Lsn, TimelineHistory, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// PostgreSQL's default segment size, used if no archived segment shows another.
-const DEFAULT_SEGMENT_BYTES: u64 = 16 << 20;
 
 /// The archived WAL of one incarnation (one cluster name and system identifier) in one repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -138,115 +133,6 @@ pub(crate) fn ranges_from_numbers(
         }
     }
     spans
-}
-
-/// Lists all archived WAL of an incarnation.
-///
-/// # Errors
-/// Fails if the listing fails or a history file cannot be read.
-pub async fn inventory(repository: &Repository, incarnation: &IncarnationKey) -> Result<Inventory, Error> {
-    let mut listed_segments = Vec::new();
-    let visit = |listed: ListedObject| {
-        let segment = listed.key.rsplit('/').next().and_then(Segment::parse);
-        listed_segments.extend(segment.map(|segment| (segment, listed.modified_ms, listed.bytes)));
-    };
-    repository.store.list_each(&incarnation.wal(), visit).await?;
-    listed_segments.sort_unstable();
-    // Start with the newest, because retention may be deleting the oldest. Only an object that is large enough to have a
-    // header shows the segment size.
-    let mut segment_bytes = DEFAULT_SEGMENT_BYTES;
-    let mut damage = None;
-    for (segment, _, bytes) in listed_segments.iter().rev() {
-        if *bytes <= HEADER_MAX as u64 / 16 {
-            continue;
-        }
-        match repository.header(&incarnation.segment(*segment)).await {
-            Ok(header) => {
-                (segment_bytes, damage) = (header.bytes, None);
-                break;
-            }
-            Err(error) if error.is_missing() => {}
-            Err(error @ Error::Damaged { .. }) => damage = Some(error),
-            Err(error) => return Err(error),
-        }
-    }
-    damage.map_or(Ok(()), Err)?;
-    let mut inventory = without_segments(repository, incarnation, segment_bytes).await?;
-    for (segment, modified_ms, bytes) in listed_segments {
-        inventory.insert(segment, modified_ms, bytes);
-    }
-    Ok(inventory)
-}
-
-/// Returns an inventory with the histories and the records of expired and discarded WAL, but no segments.
-pub(crate) async fn without_segments(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-    segment_bytes: u64,
-) -> Result<Inventory, Error> {
-    if !segment_bytes.is_power_of_two() || !(1 << 20..=1 << 30).contains(&segment_bytes) {
-        let why = format!("invalid WAL segment size: {segment_bytes} bytes");
-        return Err(repository.damaged(&incarnation.wal(), why));
-    }
-    let mut inventory = Inventory {
-        segment_bytes,
-        ..Inventory::default()
-    };
-    inventory.expired = crate::retention::expiry::expired_wal(repository, incarnation).await?;
-    (inventory.discarded, inventory.damaged_discard_records) =
-        discarded_wal_records(repository, incarnation).await?;
-    for mark in crate::damage::marks(repository, incarnation).await? {
-        let Some(key) = mark.object else { continue };
-        let segment = key.rsplit('/').next().and_then(Segment::parse);
-        let Some(segment) = segment.filter(|it| incarnation.segment(*it) == key) else {
-            continue;
-        };
-        let invalid_from = match mark.damage {
-            Damage::Total => None,
-            Damage::InvalidFrom(at) => Some(at),
-            Damage::Unreadable => continue,
-        };
-        let known = inventory
-            .damaged
-            .entry((segment.timeline, segment.number(segment_bytes)));
-        known
-            .and_modify(|it| *it = invalid_from.min(*it))
-            .or_insert(invalid_from);
-    }
-    let listed = repository.list(&incarnation.histories()).await?;
-    let reads = futures::stream::iter(listed).map(|listed| read_history(repository, incarnation, listed));
-    let mut reads = reads.buffered(super::listing::CONCURRENCY);
-    while let Some(read) = reads.try_next().await? {
-        if let Some((history, mark)) = read {
-            inventory.marks.insert(history.timeline, mark);
-            inventory.histories.insert(history.timeline, history);
-        }
-    }
-    Ok(inventory)
-}
-
-/// A timeline history file, and the mark in it.
-pub(crate) type HistoryFile = (TimelineHistory, Option<TimelineMark>);
-
-async fn read_history(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-    listed: ListedObject,
-) -> Result<Option<HistoryFile>, Error> {
-    let Some(name @ WalName::History(timeline)) = listed.key.rsplit('/').next().and_then(WalName::parse)
-    else {
-        return Ok(None);
-    };
-    if let Some(cached) = repository.cache.histories.get(&listed) {
-        return Ok(Some(cached));
-    }
-    let fetched = repository.for_inspection().get_wal(incarnation, name).await?;
-    let text = String::from_utf8_lossy(&fetched.content);
-    let history = TimelineHistory::parse(timeline, &text)
-        .ok_or_else(|| repository.damaged(&listed.key, "invalid timeline history file"))?;
-    let file = (history, TimelineMark::find(timeline, &text));
-    repository.cache.histories.insert(listed, file.clone());
-    Ok(Some(file))
 }
 
 impl Inventory {

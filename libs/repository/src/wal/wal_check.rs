@@ -16,6 +16,8 @@ use std::borrow::Cow;
 
 /// `XLP_ALL_FLAGS`: all valid flags of a page header.
 const ALL_FLAGS: u16 = 15;
+/// The offset of `xlp_xlog_blcksz` in the first page's long header.
+const PAGE_SIZE_OFFSET: usize = 36;
 const RECORD_HEADER_BYTES: usize = 24;
 /// The offset of the CRC, the last field of a record's header.
 const CHECKSUM_OFFSET: usize = 20;
@@ -126,91 +128,203 @@ pub(crate) fn check_and_visit_records(
     before: Option<OpenRecord>,
     mut visit: impl FnMut(&[u8]),
 ) -> Result<Option<OpenRecord>, WalDamage> {
-    let mut spare_header = Vec::new();
-    let mut unfinished_record = before.filter(|it| it.next_segment == start).map(|it| it.record);
-    let lsn = |offset: usize| Lsn(start.0 + offset as u64);
-    // The page size, `xlp_xlog_blcksz`, is in the first page's long header.
-    let page_bytes = read_le::<4>(content, 36) as usize;
+    let page_bytes = read_le::<4>(content, PAGE_SIZE_OFFSET) as usize;
     if !page_bytes.is_power_of_two() || !(1 << 10..=1 << 16).contains(&page_bytes) {
         let fault = WalFault::PageHeader;
         return Err(WalDamage { at: start, fault });
     }
-    let mut timeline = 0;
-    for (index, page) in content.chunks(page_bytes).enumerate() {
-        let offset = index * page_bytes;
-        // Check the page header. It has the magic number at byte 0, the flags at 2, the timeline at 4, the page address
-        // at 8, and the remaining length of a continued record at 16. The timeline must never decrease.
-        let (flags, continuation_bytes) = (read_le::<2>(page, 2) as u16, read_le::<4>(page, 16) as usize);
-        let continues = flags & FIRST_IS_CONTRECORD != 0;
-        // The magic number must be that of the first page. `replace` stores this page's timeline and returns the
-        // previous page's, which must not be greater.
-        let is_valid = read_le::<2>(page, 0) == read_le::<2>(content, 0)
-            && flags & !ALL_FLAGS == 0
-            && std::mem::replace(&mut timeline, read_le::<4>(page, 4)) <= timeline
-            && read_le::<8>(page, 8) == lsn(offset).0
-            && match &unfinished_record {
-                // An unfinished record must continue with the expected length, or be marked as abandoned. Without one,
-                // only the first page may start with a continuation.
-                Some(record) if continues => record.left == continuation_bytes,
-                Some(_) => flags & overwrite_contrecord_flag(read_le::<2>(page, 0) as u16) != 0,
-                None => !continues || index == 0,
-            };
-        if !is_valid {
-            let at = unfinished_record
-                .and_then(|record| record.start)
-                .unwrap_or(lsn(offset));
-            let fault = WalFault::PageHeader;
-            return Err(WalDamage { at, fault });
+    let mut check = SegmentCheck {
+        start,
+        magic: PageHeader::parse(content).magic,
+        previous_timeline: 0,
+        unfinished_record: before.filter(|it| it.next_segment == start).map(|it| it.record),
+        spare_header: Vec::new(),
+    };
+    for (index, bytes) in content.chunks(page_bytes).enumerate() {
+        let page = Page {
+            offset: index * page_bytes,
+            header: PageHeader::parse(bytes),
+            bytes,
+        };
+        check.begin_page(&page)?;
+        if check.read_records(&page, &mut visit)? == PageEnd::Switch {
+            return Ok(None);
         }
-        // Read the page's records. A continuation without a known beginning gets a state without a `start`.
-        unfinished_record = continues.then(|| {
-            unfinished_record.unwrap_or_else(|| RecordState::new(None, continuation_bytes, Vec::new()))
-        });
-        let mut at = if index == 0 {
+    }
+    let next_segment = check.lsn(content.len());
+    Ok(check
+        .unfinished_record
+        .map(|record| OpenRecord { next_segment, record }))
+}
+
+/// `XLogPageHeaderData`.
+struct PageHeader {
+    magic: u16,
+    flags: u16,
+    timeline: u32,
+    address: Lsn,
+    /// The remaining length of the record that continues on this page.
+    continuation_bytes: usize,
+}
+
+impl PageHeader {
+    fn parse(page: &[u8]) -> PageHeader {
+        PageHeader {
+            magic: read_le::<2>(page, 0) as u16,
+            flags: read_le::<2>(page, 2) as u16,
+            timeline: read_le::<4>(page, 4) as u32,
+            address: Lsn(read_le::<8>(page, 8)),
+            continuation_bytes: read_le::<4>(page, 16) as usize,
+        }
+    }
+
+    fn continues_record(&self) -> bool {
+        self.flags & FIRST_IS_CONTRECORD != 0
+    }
+
+    fn abandons_record(&self) -> bool {
+        self.flags & overwrite_contrecord_flag(self.magic) != 0
+    }
+}
+
+struct Page<'a> {
+    /// The page's offset in its segment.
+    offset: usize,
+    header: PageHeader,
+    bytes: &'a [u8],
+}
+
+impl Page<'_> {
+    fn is_first(&self) -> bool {
+        self.offset == 0
+    }
+
+    fn header_bytes(&self) -> usize {
+        if self.is_first() {
             LONG_HEADER_BYTES
         } else {
             SHORT_HEADER_BYTES
-        };
-        while at < page.len() {
-            let mut record = match (unfinished_record.take(), read_le::<4>(page, at) as usize) {
-                (Some(record), _) => record,
-                (None, length) if length >= RECORD_HEADER_BYTES => {
-                    RecordState::new(Some(lsn(offset + at)), length, std::mem::take(&mut spare_header))
-                }
-                // Zeros follow the end of a record that began in an unchecked segment. That end was short enough to
-                // belong to a switch record, after which the segment is empty.
-                (None, 0)
-                    if index == 0
-                        && continues
-                        && continuation_bytes < RECORD_HEADER_BYTES
-                        && at <= LONG_HEADER_BYTES + RECORD_HEADER_BYTES =>
-                {
-                    return Ok(None);
-                }
-                (None, _) => {
-                    let (at, fault) = (lsn(offset + at), WalFault::Length);
-                    return Err(WalDamage { at, fault });
-                }
-            };
-            let end = page.len().min(at.saturating_add(record.left));
-            record.read(&page[at..end]);
-            visit(&record.header);
-            at = end.next_multiple_of(ALIGNMENT);
-            // Carry an unfinished record to the next page. A finished one can be checked only if its start was seen.
-            match record.start {
-                _ if record.left > 0 => unfinished_record = Some(record),
-                Some(at) if !record.is_intact() => {
-                    let fault = WalFault::Checksum;
-                    return Err(WalDamage { at, fault });
-                }
-                Some(_) if record_type(&record.header) == Some(SWITCH) => return Ok(None),
-                // The record is intact, or began in an unchecked segment.
-                _ => spare_header = record.header,
-            }
         }
     }
-    let next_segment = lsn(content.len());
-    Ok(unfinished_record.map(|record| OpenRecord { next_segment, record }))
+
+    /// Returns whether offset `at` follows the end of a record from the previous segment, and that end is short enough
+    /// to belong to a switch record.
+    fn may_follow_switch(&self, at: usize) -> bool {
+        self.is_first()
+            && self.header.continues_record()
+            && self.header.continuation_bytes < RECORD_HEADER_BYTES
+            && at <= LONG_HEADER_BYTES + RECORD_HEADER_BYTES
+    }
+}
+
+#[derive(PartialEq, Eq)]
+enum PageEnd {
+    /// The WAL continues on the next page.
+    Full,
+    /// A switch record ends the segment.
+    Switch,
+}
+
+/// The state that the check of a segment passes from one page to the next.
+struct SegmentCheck {
+    start: Lsn,
+    /// The magic number of the first page.
+    magic: u16,
+    previous_timeline: u32,
+    unfinished_record: Option<RecordState>,
+    /// The last record's buffer, for reuse.
+    spare_header: Vec<u8>,
+}
+
+impl SegmentCheck {
+    fn lsn(&self, offset: usize) -> Lsn {
+        Lsn(self.start.0 + offset as u64)
+    }
+
+    /// Checks the page's header, and determines the record that continues on the page.
+    fn begin_page(&mut self, page: &Page<'_>) -> Result<(), WalDamage> {
+        if !self.has_valid_header(page) {
+            let record_start = self.unfinished_record.as_ref().and_then(|record| record.start);
+            return Err(WalDamage {
+                at: record_start.unwrap_or(self.lsn(page.offset)),
+                fault: WalFault::PageHeader,
+            });
+        }
+        self.previous_timeline = page.header.timeline;
+        if !page.header.continues_record() {
+            self.unfinished_record = None;
+        } else if self.unfinished_record.is_none() {
+            self.unfinished_record = Some(RecordState::new(None, page.header.continuation_bytes, Vec::new()));
+        }
+        Ok(())
+    }
+
+    fn has_valid_header(&self, page: &Page<'_>) -> bool {
+        let header = &page.header;
+        let follows_previous_page = match &self.unfinished_record {
+            Some(record) if header.continues_record() => record.left == header.continuation_bytes,
+            Some(_) => header.abandons_record(),
+            None => !header.continues_record() || page.is_first(),
+        };
+        header.magic == self.magic
+            && header.flags & !ALL_FLAGS == 0
+            && header.timeline >= self.previous_timeline
+            && header.address == self.lsn(page.offset)
+            && follows_previous_page
+    }
+
+    fn read_records(&mut self, page: &Page<'_>, visit: &mut impl FnMut(&[u8])) -> Result<PageEnd, WalDamage> {
+        let mut at = page.header_bytes();
+        while at < page.bytes.len() {
+            let mut record = match self.unfinished_record.take() {
+                Some(record) => record,
+                None => match self.begin_record(page, at)? {
+                    Some(record) => record,
+                    None => return Ok(PageEnd::Switch),
+                },
+            };
+            let end = page.bytes.len().min(at.saturating_add(record.left));
+            record.read(&page.bytes[at..end]);
+            visit(&record.header);
+            at = end.next_multiple_of(ALIGNMENT);
+            if record.left > 0 {
+                self.unfinished_record = Some(record);
+                continue;
+            }
+            // A record that began in an unchecked segment cannot be checked.
+            if let Some(start) = record.start {
+                if !record.is_intact() {
+                    return Err(WalDamage {
+                        at: start,
+                        fault: WalFault::Checksum,
+                    });
+                }
+                if record_type(&record.header) == Some(SWITCH) {
+                    return Ok(PageEnd::Switch);
+                }
+            }
+            self.spare_header = record.header;
+        }
+        Ok(PageEnd::Full)
+    }
+
+    /// Starts the record at offset `at` of `page`. Returns `None` for the zeros after a switch record that began in an
+    /// unchecked segment.
+    fn begin_record(&mut self, page: &Page<'_>, at: usize) -> Result<Option<RecordState>, WalDamage> {
+        let start = self.lsn(page.offset + at);
+        let length = read_le::<4>(page.bytes, at) as usize;
+        if length >= RECORD_HEADER_BYTES {
+            let header = std::mem::take(&mut self.spare_header);
+            return Ok(Some(RecordState::new(Some(start), length, header)));
+        }
+        if length == 0 && page.may_follow_switch(at) {
+            return Ok(None);
+        }
+        Err(WalDamage {
+            at: start,
+            fault: WalFault::Length,
+        })
+    }
 }
 
 /// Returns the same result as [`check_records`], given `standalone_result`, its result without `before`. `head` returns
