@@ -15,39 +15,41 @@ pub fn parse(text: &str) -> Option<i64> {
 /// Like [`parse`], in microseconds, which is the precision of PostgreSQL's commit timestamps.
 #[must_use]
 pub fn parse_micros(text: &str) -> Option<i64> {
-    let text = text.trim();
-    // Split the text into the date, the time of day and the zone.
-    let (date, rest) = text.split_once([' ', 'T', 't'])?;
+    let (date, rest) = text.trim().split_once([' ', 'T', 't'])?;
     let rest = rest.trim_start();
-    let (year, rest_of_date) = date.split_once('-')?;
-    let (month, day) = rest_of_date.split_once('-')?;
     let zone_at = rest.find(|c: char| !(c.is_ascii_digit() || matches!(c, ':' | '.')))?;
-    let (clock, zone) = rest.split_at(zone_at);
-    let mut clock = clock.split(':');
-    let (hour, minute) = (digits(clock.next()?, 23)?, digits(clock.next()?, 59)?);
-    let (second, fraction) = match clock.next() {
-        None => (0, 0),
-        Some(seconds) => {
-            let (whole_seconds, fraction) = seconds.split_once('.').unwrap_or((seconds, ""));
-            if fraction.len() > 9 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
-                return None;
-            }
-            let padded = format!("{fraction:0<6}");
-            (digits(whole_seconds, 60)?, padded.get(..6)?.parse().ok()?)
-        }
-    };
-    if clock.next().is_some() || year.len() != 4 {
+    let (time, zone) = rest.split_at(zone_at);
+    let time_us = parse_time_of_day_us(time)?;
+    let midnight_seconds = parse_date(date)?.duration_since(UNIX_EPOCH.date()).as_secs();
+    let local_seconds = midnight_seconds + time_us / 1_000_000;
+    let zone = zone.trim();
+    let offset_seconds = offset(zone).or_else(|| offset_by_name(zone, local_seconds))?;
+    Some((midnight_seconds - offset_seconds) * 1_000_000 + time_us)
+}
+
+/// Parses `YYYY-MM-DD`.
+fn parse_date(text: &str) -> Option<Date> {
+    let (year, rest) = text.split_once('-')?;
+    let (month, day) = rest.split_once('-')?;
+    if year.len() != 4 {
         return None;
     }
-    let (month, day) = (
-        i8::try_from(digits(month, 12)?).ok()?,
-        i8::try_from(digits(day, 31)?).ok()?,
-    );
-    let date = Date::new(year.parse().ok()?, month, day).ok()?;
-    let local_seconds = date.duration_since(UNIX_EPOCH.date()).as_secs() + hour * 3600 + minute * 60 + second;
-    let zone = zone.trim();
-    let seconds = local_seconds - offset(zone).or_else(|| offset_by_name(zone, local_seconds))?;
-    Some(seconds * 1_000_000 + fraction)
+    let month = i8::try_from(digits(month, 12)?).ok()?;
+    let day = i8::try_from(digits(day, 31)?).ok()?;
+    Date::new(year.parse().ok()?, month, day).ok()
+}
+
+/// Parses `HH:MM[:SS[.fraction]]` into microseconds since midnight.
+fn parse_time_of_day_us(text: &str) -> Option<i64> {
+    let (hour, rest) = text.split_once(':')?;
+    let (minute, seconds) = rest.split_once(':').unwrap_or((rest, "0"));
+    let (second, fraction) = seconds.split_once('.').unwrap_or((seconds, ""));
+    if fraction.len() > 9 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let fraction_us: i64 = format!("{fraction:0<6}").get(..6)?.parse().ok()?;
+    let whole_seconds = digits(hour, 23)? * 3600 + digits(minute, 59)? * 60 + digits(second, 60)?;
+    Some(whole_seconds * 1_000_000 + fraction_us)
 }
 
 /// Formats Unix milliseconds like `2026-11-21 13:03:00.250+00`.

@@ -10,6 +10,7 @@ mod empty_directories;
 pub(super) mod io_timeout;
 pub(super) mod permissions;
 pub(super) mod retry;
+mod upload;
 
 use crate::config::{RepositoryConfig, StoreLocation};
 use crate::error::{ConnectError, Error};
@@ -19,20 +20,16 @@ use futures::StreamExt;
 use io_timeout::{CallLimiter, IoTimeoutError, probe_directory};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
+use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutPayload};
 use permissions::InheritedPermissions;
 use retry::Attempts;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 /// How long a call may make no progress.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The lowest speed of all uploads together that their timeout allows for. The client does not show an upload's progress,
-/// but the kernel ends a connection whose data is not acknowledged.
-const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 
 /// The maximum size of one file write. Larger writes take two to ten times as long for the same data, as measured on
 /// Linux 6.18 with ext4.
@@ -222,67 +219,6 @@ impl Store {
         self.retry(attempt).await
     }
 
-    /// Makes one write attempt, with a timeout that grows with the uploads that share the link. The outer error is a timeout.
-    async fn put(
-        &self,
-        action: &'static str,
-        key: &str,
-        object: Bytes,
-        mode: PutMode,
-    ) -> Result<object_store::Result<()>, Error> {
-        let (writer, path) = (self.clients.writer(), Path::from(key));
-        let bytes = u64::try_from(object.len()).unwrap_or(u64::MAX);
-        let timeout = move |bytes| self.timeout + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
-        let inherited = self.inherited.clone();
-        let put = async move {
-            // Count the parent directories that already exist, so that only new ones get the inherited permissions.
-            let existing_parents = match inherited.clone() {
-                Some(inherited) => {
-                    let key = path.clone();
-                    tokio::task::spawn_blocking(move || inherited.existing_parents(key.as_ref()))
-                        .await
-                        .unwrap_or(0)
-                }
-                None => 0,
-            };
-            let written = writer
-                .put_opts(&path, chunked_payload(&object), PutOptions::from(mode))
-                .await;
-            if let Some(inherited) = inherited {
-                // A failed write may have created directories too. Errors are ignored: some file systems have no
-                // owners.
-                let _ = tokio::task::spawn_blocking(move || inherited.apply(path.as_ref(), existing_parents))
-                    .await;
-            }
-            written.map(drop)
-        };
-        if !self.remote {
-            return self.with_timeout(timeout(bytes), action, key, put).await;
-        }
-        let (_upload, begun) = (Upload::begin(bytes), tokio::time::Instant::now());
-        let (mut put, mut limit) = (std::pin::pin!(put), self.timeout);
-        // Archiving must not wait for a lost reply for as long as all parts of a backup may take.
-        let most_bytes = match self.retry_time <= retry::BRIEF_RETRY_TIME {
-            true => bytes.saturating_mul(4),
-            false => u64::MAX,
-        };
-        loop {
-            if let Ok(result) = tokio::time::timeout(Duration::from_secs(1), &mut put).await {
-                return Ok(result);
-            }
-            limit = limit.max(timeout(UPLOADING_BYTES.load(Ordering::Relaxed).min(most_bytes)));
-            if begun.elapsed() > limit {
-                return Err(timeout_error(
-                    &self.name,
-                    action,
-                    key,
-                    IoTimeoutError::TimedOut,
-                    limit,
-                ));
-            }
-        }
-    }
-
     fn client_and_path(&self, key: &str) -> (Arc<dyn ObjectStore>, Path) {
         (self.clients.general(), Path::from(key))
     }
@@ -449,24 +385,6 @@ impl Store {
             true => self.delete(unused_key).await,
             false => Ok(()),
         }
-    }
-}
-
-/// The size of all running uploads of this process.
-static UPLOADING_BYTES: AtomicU64 = AtomicU64::new(0);
-
-struct Upload(u64);
-
-impl Upload {
-    fn begin(bytes: u64) -> Upload {
-        UPLOADING_BYTES.fetch_add(bytes, Ordering::Relaxed);
-        Upload(bytes)
-    }
-}
-
-impl Drop for Upload {
-    fn drop(&mut self) {
-        UPLOADING_BYTES.fetch_sub(self.0, Ordering::Relaxed);
     }
 }
 

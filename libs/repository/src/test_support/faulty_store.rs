@@ -27,11 +27,32 @@ pub(crate) struct FaultyStore {
     rng_state: AtomicU64,
     /// No call ever returns.
     hangs: bool,
-    /// The latency of each call, and of each entry in a listing.
-    latency: (Duration, Duration),
+    call_latency: Duration,
+    /// The latency of each entry in a listing.
+    list_latency: Duration,
+}
+
+/// The fate of one call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CallOutcome {
+    Succeeds,
+    FailsAfterEffect,
+    FailsWithoutEffect,
 }
 
 impl FaultyStore {
+    fn without_faults(inner: &Arc<InMemory>) -> FaultyStore {
+        FaultyStore {
+            inner: Arc::clone(inner),
+            calls_left: Arc::new(AtomicU64::new(u64::MAX)),
+            takes_effect: false,
+            rng_state: AtomicU64::new(0),
+            hangs: false,
+            call_latency: Duration::ZERO,
+            list_latency: Duration::ZERO,
+        }
+    }
+
     /// Returns a store that fails from its `calls`th call on.
     pub(crate) fn crashing_after(inner: &Arc<InMemory>, calls: u64, takes_effect: bool) -> Arc<FaultyStore> {
         FaultyStore::crashing_with_counter(inner, &Arc::new(AtomicU64::new(calls)), takes_effect)
@@ -44,36 +65,25 @@ impl FaultyStore {
         takes_effect: bool,
     ) -> Arc<FaultyStore> {
         Arc::new(FaultyStore {
-            inner: Arc::clone(inner),
             calls_left: Arc::clone(calls_left),
             takes_effect,
-            rng_state: AtomicU64::new(0),
-            hangs: false,
-            latency: Default::default(),
+            ..FaultyStore::without_faults(inner)
         })
     }
 
     /// Returns a store whose calls never return.
     pub(crate) fn hung(inner: &Arc<InMemory>) -> Arc<FaultyStore> {
         Arc::new(FaultyStore {
-            inner: Arc::clone(inner),
-            calls_left: Arc::new(AtomicU64::new(u64::MAX)),
-            takes_effect: false,
-            rng_state: AtomicU64::new(0),
             hangs: true,
-            latency: Default::default(),
+            ..FaultyStore::without_faults(inner)
         })
     }
 
     /// Returns a store that never fails, and interleaves concurrent calls in an order determined by `seed`.
     pub(crate) fn shuffled(inner: &Arc<InMemory>, seed: u64) -> Arc<FaultyStore> {
         Arc::new(FaultyStore {
-            inner: Arc::clone(inner),
-            calls_left: Arc::new(AtomicU64::new(u64::MAX)),
-            takes_effect: false,
             rng_state: AtomicU64::new(seed | 1),
-            hangs: false,
-            latency: Default::default(),
+            ..FaultyStore::without_faults(inner)
         })
     }
 
@@ -84,12 +94,9 @@ impl FaultyStore {
         list_latency: Duration,
     ) -> Arc<FaultyStore> {
         Arc::new(FaultyStore {
-            inner: Arc::clone(inner),
-            calls_left: Arc::new(AtomicU64::new(u64::MAX)),
-            takes_effect: false,
-            rng_state: AtomicU64::new(0),
-            hangs: false,
-            latency: (call_latency, list_latency),
+            call_latency,
+            list_latency,
+            ..FaultyStore::without_faults(inner)
         })
     }
 
@@ -100,21 +107,28 @@ impl FaultyStore {
         }
     }
 
-    /// Decrements the countdown and returns its previous value.
-    fn count_down(&self) -> u64 {
-        let count = |calls_left: u64| Some(calls_left.saturating_sub(1));
-        self.calls_left
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, count)
-            .unwrap_or(0)
+    /// Counts one call toward the crash.
+    fn count_down(&self) -> CallOutcome {
+        let decrement = |calls_left: u64| Some(calls_left.saturating_sub(1));
+        let calls_left = self
+            .calls_left
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement)
+            .unwrap_or(0);
+        // At 1, this call is the one that crashes. At 0, the client has already crashed.
+        match calls_left {
+            1 if self.takes_effect => CallOutcome::FailsAfterEffect,
+            0 | 1 => CallOutcome::FailsWithoutEffect,
+            _ => CallOutcome::Succeeds,
+        }
     }
 
-    /// Applies the delays. Returns whether this call succeeds, and whether it takes effect.
-    async fn next_outcome(&self) -> (bool, bool) {
+    /// Applies the delays, and counts the call.
+    async fn next_outcome(&self) -> CallOutcome {
         if self.hangs {
             std::future::pending::<()>().await;
         }
-        if !self.latency.0.is_zero() {
-            tokio::time::sleep(self.latency.0).await;
+        if !self.call_latency.is_zero() {
+            tokio::time::sleep(self.call_latency).await;
         }
         let rng_state = self.rng_state.load(Ordering::Relaxed);
         if rng_state != 0 {
@@ -127,12 +141,7 @@ impl FaultyStore {
                 tokio::task::yield_now().await;
             }
         }
-        // At 1, this call is the one that crashes. At 0, the client has already crashed.
-        match self.count_down() {
-            0 => (false, false),
-            1 => (false, self.takes_effect),
-            _ => (true, true),
-        }
+        self.count_down()
     }
 }
 
@@ -145,16 +154,13 @@ impl fmt::Display for FaultyStore {
 #[async_trait]
 impl ObjectStore for FaultyStore {
     async fn put_opts(&self, location: &Path, payload: PutPayload, opts: PutOptions) -> Result<PutResult> {
-        let (succeeds, takes_effect) = self.next_outcome().await;
-        let result = if takes_effect {
-            self.inner.put_opts(location, payload, opts).await
-        } else {
-            Err(FaultyStore::killed())
-        };
-        if succeeds {
-            result
-        } else {
-            Err(FaultyStore::killed())
+        match self.next_outcome().await {
+            CallOutcome::Succeeds => self.inner.put_opts(location, payload, opts).await,
+            CallOutcome::FailsAfterEffect => {
+                let _lost_reply = self.inner.put_opts(location, payload, opts).await;
+                Err(FaultyStore::killed())
+            }
+            CallOutcome::FailsWithoutEffect => Err(FaultyStore::killed()),
         }
     }
 
@@ -164,7 +170,7 @@ impl ObjectStore for FaultyStore {
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
         match self.next_outcome().await {
-            (true, _) => self.inner.get_opts(location, options).await,
+            CallOutcome::Succeeds => self.inner.get_opts(location, options).await,
             _ => Err(FaultyStore::killed()),
         }
     }
@@ -174,16 +180,16 @@ impl ObjectStore for FaultyStore {
         if self.hangs {
             return futures::stream::pending().boxed();
         }
-        let (calls_left, takes_effect) = (self.count_down(), self.takes_effect);
+        let outcome = self.count_down();
         locations
             .then(move |location| {
                 let inner = Arc::clone(&inner);
                 async move {
                     let location = location?;
-                    if calls_left > 1 || (calls_left == 1 && takes_effect) {
+                    if outcome != CallOutcome::FailsWithoutEffect {
                         inner.delete(&location).await?;
                     }
-                    if calls_left > 1 {
+                    if outcome == CallOutcome::Succeeds {
                         Ok(location)
                     } else {
                         Err(FaultyStore::killed())
@@ -197,8 +203,8 @@ impl ObjectStore for FaultyStore {
         if self.hangs {
             return futures::stream::pending().boxed();
         }
-        if self.count_down() > 1 {
-            let (listed, latency) = (self.inner.list(prefix), self.latency.1);
+        if self.count_down() == CallOutcome::Succeeds {
+            let (listed, latency) = (self.inner.list(prefix), self.list_latency);
             if latency.is_zero() {
                 return listed;
             }
@@ -213,7 +219,7 @@ impl ObjectStore for FaultyStore {
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
         match self.next_outcome().await {
-            (true, _) => self.inner.list_with_delimiter(prefix).await,
+            CallOutcome::Succeeds => self.inner.list_with_delimiter(prefix).await,
             _ => Err(FaultyStore::killed()),
         }
     }
