@@ -14,9 +14,12 @@ use crate::model::{Expr, TypeName, quote};
 use crate::parse::{SqlToken, SqlTokenKind, with_tokens};
 use std::cmp::Ordering;
 
+/// Makes a bound a complete statement for the tokenizer. Token offsets include its length.
+const BOUND_PREFIX: &str = "ALTER TABLE t ATTACH PARTITION p ";
+
 /// A constant in a bound or condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Value {
+pub(super) enum Value {
     Number(i128),
     Text(String),
 }
@@ -24,28 +27,40 @@ enum Value {
 /// A partition's bound on its one key column.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Bound {
-    /// An inclusive lower and an exclusive upper limit. `None` is unbounded.
-    Range(Option<Limit>, Option<Limit>),
-    List(Vec<Limit>),
+    /// `from` is inclusive and `to` is exclusive. `None` is unbounded.
+    Range {
+        from: Option<Value>,
+        to: Option<Value>,
+    },
+    List(Vec<Value>),
 }
 
-/// A limit of a range, or an element of a list.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Limit(Value);
+/// The unparsed constants of `FOR VALUES ...`.
+enum BoundTokens<'w, 'a> {
+    /// `None` stands for MINVALUE or MAXVALUE.
+    Range {
+        from: Option<&'w [SqlToken<'a>]>,
+        to: Option<&'w [SqlToken<'a>]>,
+    },
+    List(Vec<&'w [SqlToken<'a>]>),
+}
 
 /// The values that a set of conditions allows in the key column.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 struct ValueRange {
     not_null: bool,
-    /// The lower limit, and whether it is inclusive.
-    lower: Option<(Value, Included)>,
-    /// The upper limit, and whether it is inclusive.
-    upper: Option<(Value, Included)>,
+    /// The lower limit, inclusive or not.
+    lower: Option<Value>,
+    upper: Option<UpperLimit>,
     /// The only allowed values, from `=` or `IN`.
     one_of: Option<Vec<Value>>,
 }
 
-type Included = bool;
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum UpperLimit {
+    Inclusive(Value),
+    Exclusive(Value),
+}
 
 impl Value {
     /// Returns `None` if the order depends on the type or collation.
@@ -58,6 +73,11 @@ impl Value {
             }
             _ => None,
         }
+    }
+
+    /// Returns whether the order relative to `other` is known and passes `test`.
+    fn compares(&self, test: fn(Ordering) -> bool, other: &Value) -> bool {
+        self.compare(other).is_some_and(test)
     }
 }
 
@@ -74,35 +94,48 @@ fn normalize_timestamp(text: &str) -> Option<String> {
     }
 }
 
+impl<'w, 'a> BoundTokens<'w, 'a> {
+    /// Returns `None` for DEFAULT and hash bounds.
+    fn parse(tokens: &'w [SqlToken<'a>]) -> Option<Self> {
+        let tokens = strip_keywords(tokens, &["for", "values"])?;
+        if let Some(list) = strip_keywords(tokens, &["in"]) {
+            return Some(BoundTokens::List(split(unparenthesized(list)?, ",")));
+        }
+        let range = strip_keywords(tokens, &["from"])?;
+        let to_keyword_index = range.iter().position(|token| token.is("to"))?;
+        let from = unparenthesized(&range[..to_keyword_index])?;
+        let to = unparenthesized(&range[to_keyword_index + 1..])?;
+        Some(BoundTokens::Range {
+            from: (!is_keyword(from, "minvalue")).then_some(from),
+            to: (!is_keyword(to, "maxvalue")).then_some(to),
+        })
+    }
+}
+
 impl Bound {
     /// Parses `FOR VALUES ...`. Returns `None` for DEFAULT, hash and multicolumn bounds.
     pub(super) fn parse(bound: &str) -> Option<Bound> {
-        // The prefix makes the bound a complete statement for the tokenizer.
-        with_tokens("ALTER TABLE t ATTACH PARTITION p ", bound, Bound::from_tokens)?
+        with_tokens(BOUND_PREFIX, bound, Bound::from_tokens)?
     }
 
     fn from_tokens(tokens: &[SqlToken<'_>]) -> Option<Bound> {
-        let tokens = strip_keywords(tokens, &["for", "values"])?;
-        if let Some(list) = strip_keywords(tokens, &["in"]) {
-            let values = split(unparenthesized(list)?, ",")
-                .into_iter()
-                // `None` accepts a cast to any type.
-                .map(|value| parse_constant(value, None));
-            return Some(Bound::List(
-                values.map(|value| Some(Limit(value?))).collect::<Option<_>>()?,
-            ));
+        let constant_of_any_type = |tokens: &[SqlToken<'_>]| parse_constant(tokens, None);
+        match BoundTokens::parse(tokens)? {
+            BoundTokens::List(values) => {
+                let values: Option<Vec<Value>> = values.into_iter().map(constant_of_any_type).collect();
+                values.map(Bound::List)
+            }
+            BoundTokens::Range { from, to } => Some(Bound::Range {
+                from: match from {
+                    Some(from) => Some(constant_of_any_type(from)?),
+                    None => None,
+                },
+                to: match to {
+                    Some(to) => Some(constant_of_any_type(to)?),
+                    None => None,
+                },
+            }),
         }
-        let range_tokens = strip_keywords(tokens, &["from"])?;
-        let to_keyword_index = range_tokens.iter().position(|token| token.is("to"))?;
-        // Returns `Some(None)` for an unbounded limit, and `None` for an unsupported one.
-        let limit = |tokens: &[SqlToken<'_>], unbounded_keyword: &str| match unparenthesized(tokens)? {
-            [token] if token.is(unbounded_keyword) => Some(None),
-            inner => Some(Some(Limit(parse_constant(inner, None)?))),
-        };
-        Some(Bound::Range(
-            limit(&range_tokens[..to_keyword_index], "minvalue")?,
-            limit(&range_tokens[to_keyword_index + 1..], "maxvalue")?,
-        ))
     }
 
     /// Returns whether every row that satisfies `checks` is within the bound. `not_null` is whether the key column is
@@ -118,38 +151,14 @@ impl Bound {
         if !(not_null || allowed.not_null) {
             return false;
         }
-        // These two closures tell whether all allowed values are at or above a limit, or strictly below it. Either a
-        // comparison or a list of values can prove that.
-        let all_at_least = |limit: &Value| match (&allowed.lower, &allowed.one_of) {
-            (Some((lower, _)), _) if lower.compare(limit).is_some_and(Ordering::is_ge) => true,
-            (_, Some(values)) => values
-                .iter()
-                .all(|value| value.compare(limit).is_some_and(Ordering::is_ge)),
-            _ => false,
-        };
-        let all_below = |limit: &Value| match (&allowed.upper, &allowed.one_of) {
-            (Some((upper, included)), _)
-                if upper
-                    .compare(limit)
-                    .is_some_and(|order| order.is_lt() || order.is_eq() && !included) =>
-            {
-                true
-            }
-            (_, Some(values)) => values
-                .iter()
-                .all(|value| value.compare(limit).is_some_and(Ordering::is_lt)),
-            _ => false,
-        };
         match self {
-            Bound::Range(from, to) => {
-                from.as_ref().is_none_or(|from| all_at_least(&from.0))
-                    && to.as_ref().is_none_or(|to| all_below(&to.0))
+            Bound::Range { from, to } => {
+                from.as_ref().is_none_or(|from| allowed.all_at_least(from))
+                    && to.as_ref().is_none_or(|to| allowed.all_below(to))
             }
-            Bound::List(list) => allowed.one_of.is_some_and(|values| {
-                values.iter().all(|value| {
-                    list.iter()
-                        .any(|element| element.0.compare(value).is_some_and(Ordering::is_eq))
-                })
+            Bound::List(list) => allowed.lists_only(|value| {
+                list.iter()
+                    .any(|element| element.compares(Ordering::is_eq, value))
             }),
         }
     }
@@ -158,27 +167,13 @@ impl Bound {
     pub(super) fn is_excluded(&self, key: &str, key_type: Option<&TypeName>, checks: &[&Expr]) -> bool {
         let allowed = ValueRange::from_checks(key, key_type, checks);
         match self {
-            Bound::Range(from, to) => {
-                // The allowed values must all lie below the range, or all at or above its exclusive end.
-                let below =
-                    from.as_ref()
-                        .zip(allowed.upper.as_ref())
-                        .is_some_and(|(from, (upper, included))| {
-                            upper
-                                .compare(&from.0)
-                                .is_some_and(|order| order.is_lt() || order.is_eq() && !included)
-                        });
-                let above = to
-                    .as_ref()
-                    .zip(allowed.lower.as_ref())
-                    .is_some_and(|(to, (lower, _))| lower.compare(&to.0).is_some_and(Ordering::is_ge));
-                below || above
+            Bound::Range { from, to } => {
+                from.as_ref().is_some_and(|from| allowed.ends_below(from))
+                    || to.as_ref().is_some_and(|to| allowed.starts_at_or_above(to))
             }
-            Bound::List(list) => allowed.one_of.is_some_and(|values| {
-                values.iter().all(|value| {
-                    list.iter()
-                        .all(|element| element.0.compare(value).is_some_and(Ordering::is_ne))
-                })
+            Bound::List(list) => allowed.lists_only(|value| {
+                list.iter()
+                    .all(|element| element.compares(Ordering::is_ne, value))
             }),
         }
     }
@@ -196,45 +191,35 @@ pub(super) struct BoundConditions {
 impl BoundConditions {
     /// Returns `None` for DEFAULT, hash and multicolumn bounds.
     pub(super) fn from_bound(bound: &str, key: &str) -> Option<BoundConditions> {
-        // The prefix makes the bound a complete statement for the tokenizer. Token offsets include its length.
-        const BEFORE: &str = "ALTER TABLE t ATTACH PARTITION p ";
         let key = quote(key);
-        // Returns the original SQL text of some tokens.
-        let text = |tokens: &[SqlToken<'_>]| {
-            let (first, last) = (tokens.first()?, tokens.last()?);
-            bound.get(first.start - BEFORE.len()..last.end() - BEFORE.len())
-        };
-        with_tokens(BEFORE, bound, |tokens| {
-            let tokens = strip_keywords(tokens, &["for", "values"])?;
-            if let Some(list) = strip_keywords(tokens, &["in"]) {
-                let (nulls, values): (Vec<_>, Vec<_>) = split(unparenthesized(list)?, ",")
-                    .into_iter()
-                    .partition(|value| matches!(value, [one] if one.is("null")));
-                let values: Option<Vec<&str>> = values.into_iter().map(text).collect();
-                return Some(BoundConditions::from_list(
+        with_tokens(BOUND_PREFIX, bound, |tokens| match BoundTokens::parse(tokens)? {
+            BoundTokens::List(elements) => {
+                let includes_null = elements.iter().any(|element| is_keyword(element, "null"));
+                let values: Option<Vec<&str>> = elements
+                    .iter()
+                    .filter(|element| !is_keyword(element, "null"))
+                    .map(|element| constant_sql(bound, element))
+                    .collect();
+                Some(BoundConditions::from_list(
                     &key,
                     &values?.join(", "),
-                    !nulls.is_empty(),
-                ));
+                    includes_null,
+                ))
             }
-            let range_tokens = strip_keywords(tokens, &["from"])?;
-            let to_keyword_index = range_tokens.iter().position(|token| token.is("to"))?;
-            let limit = |tokens: &[SqlToken<'_>], unbounded_keyword: &str| match unparenthesized(tokens)? {
-                [token] if token.is(unbounded_keyword) => Some(None),
-                inner if split(inner, ",").len() == 1 => Some(Some(text(inner)?.to_owned())),
-                _ => None,
-            };
-            // Each limit is its SQL text, or `None` if it is unbounded. It adds one comparison to each condition.
-            let low = limit(&range_tokens[..to_keyword_index], "minvalue")?;
-            let high = limit(&range_tokens[to_keyword_index + 1..], "maxvalue")?;
-            let (mut within, mut outside) = (format!("{key} IS NOT NULL"), format!("{key} IS NULL"));
-            for (limit, inside_operator, outside_operator) in [(low, ">=", "<"), (high, "<", ">=")] {
-                if let Some(limit) = limit {
+            BoundTokens::Range { from, to } => {
+                let (mut within, mut outside) = (format!("{key} IS NOT NULL"), format!("{key} IS NULL"));
+                for (limit, inside_operator, outside_operator) in [(from, ">=", "<"), (to, "<", ">=")] {
+                    let Some(limit) = limit else { continue };
+                    let is_multicolumn = split(limit, ",").len() != 1;
+                    if is_multicolumn {
+                        return None;
+                    }
+                    let limit = constant_sql(bound, limit)?;
                     within.push_str(&format!(" AND {key} {inside_operator} {limit}"));
                     outside.push_str(&format!(" OR {key} {outside_operator} {limit}"));
                 }
+                Some(BoundConditions { within, outside })
             }
-            Some(BoundConditions { within, outside })
         })?
     }
 
@@ -255,6 +240,12 @@ impl BoundConditions {
             },
         }
     }
+}
+
+/// Returns the part of `bound` that `tokens` were read from.
+fn constant_sql<'b>(bound: &'b str, tokens: &[SqlToken<'_>]) -> Option<&'b str> {
+    let (first, last) = (tokens.first()?, tokens.last()?);
+    bound.get(first.start - BOUND_PREFIX.len()..last.end() - BOUND_PREFIX.len())
 }
 
 /// Returns whether two conditions are equal, ignoring parentheses and casts. This is valid only for the conditions of
@@ -293,6 +284,33 @@ impl ValueRange {
         range
     }
 
+    fn all_at_least(&self, limit: &Value) -> bool {
+        self.starts_at_or_above(limit) || self.lists_only(|value| value.compares(Ordering::is_ge, limit))
+    }
+
+    fn all_below(&self, limit: &Value) -> bool {
+        self.ends_below(limit) || self.lists_only(|value| value.compares(Ordering::is_lt, limit))
+    }
+
+    fn starts_at_or_above(&self, limit: &Value) -> bool {
+        self.lower
+            .as_ref()
+            .is_some_and(|lower| lower.compares(Ordering::is_ge, limit))
+    }
+
+    fn ends_below(&self, limit: &Value) -> bool {
+        match &self.upper {
+            Some(UpperLimit::Inclusive(upper)) => upper.compares(Ordering::is_lt, limit),
+            Some(UpperLimit::Exclusive(upper)) => upper.compares(Ordering::is_le, limit),
+            None => false,
+        }
+    }
+
+    /// Returns whether the allowed values are a list, and all of them pass `test`.
+    fn lists_only(&self, test: impl Fn(&Value) -> bool) -> bool {
+        self.one_of.as_ref().is_some_and(|values| values.iter().all(test))
+    }
+
     /// Narrows the range by a condition on the key column. Conditions of an unsupported form are ignored.
     fn add_condition(&mut self, condition: &[SqlToken<'_>], key: &str, key_type: Option<&TypeName>) {
         if let Some(inner) = unparenthesized(condition) {
@@ -320,14 +338,9 @@ impl ValueRange {
                 self.not_null = true;
             }
             [name, token, list @ ..] if is_key(name, key) && token.is("in") => {
-                let values = unparenthesized(list).map(|list| split(list, ","));
-                let values = values.map(|list| {
-                    list.into_iter()
-                        .map(|value| parse_constant(value, key_type))
-                        .collect()
-                });
-                // If the list is not made up of supported constants, keep the values that were known before.
-                self.one_of = values.unwrap_or(None).or(self.one_of.take());
+                if let Some(values) = parse_constant_list(list, key_type) {
+                    self.one_of = Some(values);
+                }
             }
             [name, rest @ ..] if is_key(name, key) => {
                 // An operator such as `<=` may consist of several tokens.
@@ -348,10 +361,9 @@ impl ValueRange {
         let Some(value) = operand else { return };
         match operator {
             "=" => self.one_of = Some(vec![value]),
-            ">" => self.lower = Some((value, false)),
-            ">=" => self.lower = Some((value, true)),
-            "<" => self.upper = Some((value, false)),
-            "<=" => self.upper = Some((value, true)),
+            ">" | ">=" => self.lower = Some(value),
+            "<" => self.upper = Some(UpperLimit::Exclusive(value)),
+            "<=" => self.upper = Some(UpperLimit::Inclusive(value)),
             _ => {}
         }
     }
@@ -359,6 +371,10 @@ impl ValueRange {
 
 fn is_comparison(symbol: &str) -> bool {
     symbol.chars().all(|c| matches!(c, '<' | '>' | '='))
+}
+
+fn is_keyword(tokens: &[SqlToken<'_>], keyword: &str) -> bool {
+    matches!(tokens, [token] if token.is(keyword))
 }
 
 fn is_key(token: &SqlToken<'_>, key: &str) -> bool {
@@ -412,6 +428,14 @@ fn strip_keywords<'w, 'a>(tokens: &'w [SqlToken<'a>], first: &[&str]) -> Option<
         .then_some(rest)
 }
 
+fn parse_constant_list(tokens: &[SqlToken<'_>], key_type: Option<&TypeName>) -> Option<Vec<Value>> {
+    let elements = split(unparenthesized(tokens)?, ",");
+    elements
+        .into_iter()
+        .map(|element| parse_constant(element, key_type))
+        .collect()
+}
+
 /// Parses a constant. Returns `None` if the tokens are not a constant, or are cast to a type other than the key's.
 fn parse_constant(tokens: &[SqlToken<'_>], key_type: Option<&TypeName>) -> Option<Value> {
     if let Some(inner) = unparenthesized(tokens) {
@@ -452,142 +476,4 @@ fn parse_constant(tokens: &[SqlToken<'_>], key_type: Option<&TypeName>) -> Optio
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn expr(sql: &str) -> Expr {
-        Expr {
-            sql: sql.to_owned(),
-            ..Expr::default()
-        }
-    }
-
-    #[test]
-    fn builds_conditions_for_rows_inside_and_outside_bound() {
-        for (bound, within, outside) in [
-            (
-                "FOR VALUES FROM (0) TO (10)",
-                "\"K\" IS NOT NULL AND \"K\" >= 0 AND \"K\" < 10",
-                "\"K\" IS NULL OR \"K\" < 0 OR \"K\" >= 10",
-            ),
-            (
-                "FOR VALUES FROM (MINVALUE) TO ('a) to (b')",
-                "\"K\" IS NOT NULL AND \"K\" < 'a) to (b'",
-                "\"K\" IS NULL OR \"K\" >= 'a) to (b'",
-            ),
-            (
-                "FOR VALUES IN (1, NULL)",
-                "\"K\" IS NULL OR \"K\" IN (1)",
-                "\"K\" IS NOT NULL AND \"K\" NOT IN (1)",
-            ),
-        ] {
-            let rows = BoundConditions::from_bound(bound, "K").expect(bound);
-            assert_eq!((rows.within.as_str(), rows.outside.as_str()), (within, outside));
-        }
-        for bound in [
-            "DEFAULT",
-            "FOR VALUES WITH (MODULUS 4, REMAINDER 1)",
-            "FOR VALUES FROM (1, 2) TO (3, 4)",
-        ] {
-            assert_eq!(BoundConditions::from_bound(bound, "k"), None, "{bound}");
-        }
-        assert!(same_condition(
-            "((d IS NULL) OR (d < '2024-01-01'::date))",
-            "d IS NULL OR d < '2024-01-01'"
-        ));
-        assert!(!same_condition("k IS NULL OR k < 1", "k IS NULL OR k < 2"));
-    }
-
-    #[test]
-    fn detects_implied_and_excluded_bounds() {
-        let tens = "FOR VALUES FROM (0) TO (10)";
-        let may = "FOR VALUES FROM ('2024-05-01') TO ('2024-06-01')";
-        let list = "FOR VALUES IN ('a', 'b')";
-        // Each case has a bound, a CHECK condition, and whether the condition implies and excludes the bound.
-        for (bound, check, implied, excluded) in [
-            (tens, "k IS NOT NULL AND k >= 0 AND k < 10", true, false),
-            (tens, "((k IS NOT NULL) AND ((k >= 3) AND (k <= 9)))", true, false),
-            (tens, "k IS NOT NULL AND k BETWEEN 0 AND 9", true, false),
-            (tens, "k IS NOT NULL AND k IN (0, 9)", true, false),
-            (tens, "k >= 0 AND k < 10", false, false),
-            (tens, "k IS NOT NULL AND k >= 0 AND k <= 10", false, false),
-            (tens, "k IS NOT NULL AND k > 0", false, false),
-            (tens, "k IS NOT NULL AND (k >= 0 OR k < 10)", false, false),
-            (tens, "k IS NOT NULL AND k + 0 >= 0 AND k < 10", false, false),
-            (tens, "k < 0 AND a OR b", false, false),
-            (tens, "k < 0", false, true),
-            (tens, "k >= 10", false, true),
-            (tens, "k <= 0", false, false),
-            (tens, "k = 10", false, false),
-            (
-                may,
-                "k IS NOT NULL AND k >= '2024-05-01'::date AND k < '2024-06-01'::date",
-                true,
-                false,
-            ),
-            (
-                may,
-                "k IS NOT NULL AND k >= DATE '2024-05-02' AND k < '2024-05-09'",
-                true,
-                false,
-            ),
-            (
-                may,
-                "k IS NOT NULL AND k >= '2024-05-01'::timestamptz AND k < '2024-06-01'::timestamptz",
-                false,
-                false,
-            ),
-            (may, "k >= '2024-06-01'", false, true),
-            (may, "k < 'may'", false, false),
-            (list, "k IS NOT NULL AND k = 'a'", true, false),
-            (list, "k IS NOT NULL AND k IN ('b', 'a')", true, false),
-            (list, "k IS NOT NULL AND k IN ('b', 'c')", false, false),
-            (
-                "FOR VALUES FROM (MINVALUE) TO (10)",
-                "k IS NOT NULL AND k < 10",
-                true,
-                false,
-            ),
-            (
-                "FOR VALUES FROM (-5) TO (MAXVALUE)",
-                "k IS NOT NULL AND k > -5",
-                true,
-                false,
-            ),
-        ] {
-            let parsed = Bound::parse(bound).expect(bound);
-            let ty = TypeName {
-                base: if bound == may {
-                    "date"
-                } else if bound == list {
-                    "text"
-                } else {
-                    "int4"
-                }
-                .to_owned(),
-                mods: Vec::new(),
-                array: false,
-                sql: String::new(),
-            };
-            let checks = [&expr(check)];
-            assert_eq!(
-                parsed.is_implied("k", Some(&ty), false, &checks),
-                implied,
-                "{bound}: {check}"
-            );
-            assert_eq!(
-                parsed.is_excluded("k", Some(&ty), &checks),
-                excluded,
-                "{bound}: {check}"
-            );
-        }
-        for bound in [
-            "DEFAULT",
-            "FOR VALUES WITH (MODULUS 4, REMAINDER 1)",
-            "FOR VALUES FROM (1, 2) TO (3, 4)",
-            "FOR VALUES IN (lower('A'))",
-        ] {
-            assert_eq!(Bound::parse(bound), None, "{bound}");
-        }
-    }
-}
+mod tests;

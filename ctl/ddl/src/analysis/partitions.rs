@@ -14,6 +14,21 @@ use super::partition_bound::{Bound, BoundConditions, same_condition};
 use super::safe_sql::{Replacement, SafeSql};
 use crate::model::{ConstraintKind, Expr, Name, TypeName, identifier, quote};
 
+/// A partition bound on a single key. A CHECK constraint can prove a scan unnecessary in two ways: by its logic, which
+/// is compared with `parsed`, or by being the same as one of `conditions`.
+struct SingleKeyBound {
+    key: String,
+    parsed: Option<Bound>,
+    /// `None` if the key is an expression rather than a column.
+    conditions: Option<BoundConditions>,
+}
+
+/// The tables that PostgreSQL scans to attach a partition.
+struct AttachScans {
+    child: bool,
+    default_partition: Option<Name>,
+}
+
 impl Analyzer<'_> {
     /// Analyzes attaching `child` to `table`. `bound` is the SQL of the partition bound.
     ///
@@ -26,116 +41,133 @@ impl Analyzer<'_> {
             .catalog
             .default_partition(table)
             .filter(|default_partition| *default_partition != child);
-        let key = self.partition_key(table);
-        // A CHECK constraint can prove a scan unnecessary in two ways: by its logic, which is compared with
-        // `parsed_bound`, or by being the same condition as one of `bound_conditions`. Both need a single key.
-        let parsed_bound = Bound::parse(bound);
-        let single_key = key.first().filter(|_| key.len() == 1);
-
-        // Express the bound as two SQL conditions: `within` for the new partition, and `outside` for the default
-        // partition. This requires a single key that is a column rather than an expression.
-        let bound_conditions = single_key
-            .filter(|key| self.catalog.column(table, key).is_some())
-            .and_then(|key| BoundConditions::from_bound(bound, key));
-        // Tests whether a table has a CHECK constraint that equals `within` or `outside`. `condition` picks which.
-        let has_matching_check = |check_conditions: &[&Expr], condition: fn(&BoundConditions) -> &str| {
-            bound_conditions.as_ref().is_some_and(|bound_conditions| {
-                check_conditions
-                    .iter()
-                    .any(|check| same_condition(&check.sql, condition(bound_conditions)))
-            })
-        };
-        // The new partition needs no scan if its CHECK constraints prove that all its rows are inside the bound.
-        let bound_is_implied = single_key.zip(parsed_bound.as_ref()).is_some_and(|(key, bound)| {
-            let entry = self.catalog.table(&child);
-            let not_null = entry.is_some_and(|entry| entry.is_not_null(key));
-            bound.is_implied(
-                key,
-                self.type_of(&child, key),
-                not_null,
-                &self.check_conditions(&child),
-            )
-        }) || has_matching_check(&self.check_conditions(&child), |bound_conditions| {
-            &bound_conditions.within
-        });
-        // The default partition is scanned unless its CHECK constraints prove that it has no row inside the bound.
-        let default_scanned = default_partition.as_ref().is_some_and(|default_partition| {
-            let check_conditions = self.check_conditions(default_partition);
-            let excluded = single_key.zip(parsed_bound.as_ref()).is_some_and(|(key, bound)| {
-                bound.is_excluded(key, self.type_of(default_partition, key), &check_conditions)
-            });
-            !(excluded || has_matching_check(&check_conditions, |bound_conditions| &bound_conditions.outside))
-        });
         if let Some(default_partition) = &default_partition {
             self.lock(default_partition, AccessExclusive);
-            if default_scanned {
-                self.scan(default_partition);
-            }
         }
-        // The new partition is scanned unless its bound is implied, or it becomes a default partition without
-        // siblings, which accepts every row.
-        let attaches_as_default = bound.trim().eq_ignore_ascii_case("default");
-        let child_scanned =
-            !(bound_is_implied || attaches_as_default && self.catalog.descendants(table).is_empty());
-        // Report the remaining scans. Scanning a table that the same migration file created (`is_new`) blocks nobody.
-        if !self.catalog.is_new(&child) && child_scanned || default_scanned {
-            if child_scanned {
-                self.scan(&child);
-            }
-            let message = format!(
-                "Every row of {} is checked against the partition bound while reads and writes are blocked{}. {}{}",
-                if child_scanned {
-                    child.to_string()
-                } else {
-                    "the default partition".to_owned()
-                },
-                if child_scanned && default_scanned {
-                    ", as is every row of the default partition"
-                } else {
-                    ""
-                },
-                if bound_conditions.is_some() {
-                    "A valid CHECK constraint that implies the bound avoids the scan."
-                } else {
-                    "For a default, hash, expression or multicolumn bound, pgctl cannot suggest a CHECK constraint that avoids \
-                     the scan."
-                },
-                if self.check_conditions(&child).is_empty() {
-                    ""
-                } else {
-                    " (No existing CHECK constraint was found to imply the bound; `pgctl ddl plan` verifies this on a server.)"
-                }
-            );
-            // Suggest SQL that avoids the scans with CHECK constraints. It is empty if the bound has no conditions.
-            let safe_sql = bound_conditions.map_or_else(String::new, |bound_conditions| {
-                let mut conditions = Vec::new();
-                if child_scanned {
-                    conditions.push((&child, bound_conditions.within));
-                }
-                if let Some(default_partition) = default_partition.as_ref().filter(|_| default_scanned) {
-                    conditions.push((default_partition, bound_conditions.outside));
-                }
-                self.attach_with_checks(table, &child, bound, &conditions)
-                    .join("\n")
-            });
-            if default_scanned || !self.catalog.is_new(&child) {
-                self.danger(table, "H56", message, safe_sql);
-            }
+        let key_bound = self.single_key_bound(table, bound);
+        let accepts_every_row =
+            bound.trim().eq_ignore_ascii_case("default") && self.catalog.descendants(table).is_empty();
+        let is_implied = key_bound
+            .as_ref()
+            .is_some_and(|key_bound| self.checks_imply(&child, key_bound));
+        let scans = AttachScans {
+            child: !is_implied && !accepts_every_row,
+            default_partition: default_partition.filter(|partition| {
+                key_bound
+                    .as_ref()
+                    .is_none_or(|key_bound| !self.checks_exclude(partition, key_bound))
+            }),
+        };
+        if let Some(default_partition) = &scans.default_partition {
+            self.scan(default_partition);
+        }
+        if scans.child {
+            self.scan(&child);
+        }
+        // Scanning a table that the same migration file created blocks no other session.
+        let blocks_child = scans.child && !self.catalog.is_new(&child);
+        if blocks_child || scans.default_partition.is_some() {
+            let conditions = key_bound.and_then(|key_bound| key_bound.conditions);
+            let message = self.attach_scan_message(&child, &scans, conditions.as_ref());
+            let safe_sql = match &conditions {
+                Some(conditions) => self.attach_with_checks(table, &child, bound, &scans, conditions),
+                None => String::new(),
+            };
+            self.danger(table, "H56", message, safe_sql);
         }
         Effect::brief(ShareUpdateExclusive)
     }
 
-    /// Returns SQL that adds and validates a CHECK constraint for each condition, attaches the partition, and drops the
-    /// constraints.
+    fn single_key_bound(&self, table: &Name, bound: &str) -> Option<SingleKeyBound> {
+        let [key] = <[String; 1]>::try_from(self.partition_key(table)).ok()?;
+        let key_column = self.catalog.column(table, &key);
+        Some(SingleKeyBound {
+            parsed: Bound::parse(bound),
+            conditions: key_column.and_then(|_| BoundConditions::from_bound(bound, &key)),
+            key,
+        })
+    }
+
+    /// Returns whether the CHECK constraints of `table` prove that all its rows are inside the bound.
+    fn checks_imply(&self, table: &Name, bound: &SingleKeyBound) -> bool {
+        let (key, checks) = (&bound.key, self.check_conditions(table));
+        let (key_type, not_null) = (self.type_of(table, key), self.is_not_null(table, key));
+        bound
+            .parsed
+            .as_ref()
+            .is_some_and(|parsed| parsed.is_implied(key, key_type, not_null, &checks))
+            || bound
+                .conditions
+                .as_ref()
+                .is_some_and(|conditions| has_condition(&checks, &conditions.within))
+    }
+
+    /// Returns whether the CHECK constraints of `table` prove that none of its rows is inside the bound.
+    fn checks_exclude(&self, table: &Name, bound: &SingleKeyBound) -> bool {
+        let (key, checks) = (&bound.key, self.check_conditions(table));
+        let key_type = self.type_of(table, key);
+        bound
+            .parsed
+            .as_ref()
+            .is_some_and(|parsed| parsed.is_excluded(key, key_type, &checks))
+            || bound
+                .conditions
+                .as_ref()
+                .is_some_and(|conditions| has_condition(&checks, &conditions.outside))
+    }
+
+    fn attach_scan_message(
+        &self,
+        child: &Name,
+        scans: &AttachScans,
+        conditions: Option<&BoundConditions>,
+    ) -> String {
+        let scanned = if scans.child {
+            child.to_string()
+        } else {
+            "the default partition".to_owned()
+        };
+        let also_scanned = if scans.child && scans.default_partition.is_some() {
+            ", as is every row of the default partition"
+        } else {
+            ""
+        };
+        let advice = if conditions.is_some() {
+            "A valid CHECK constraint that implies the bound avoids the scan."
+        } else {
+            "For a default, hash, expression or multicolumn bound, pgctl cannot suggest a CHECK constraint that avoids \
+             the scan."
+        };
+        let existing_checks = if self.check_conditions(child).is_empty() {
+            ""
+        } else {
+            " (No existing CHECK constraint was found to imply the bound; `pgctl ddl plan` verifies this on a server.)"
+        };
+        format!(
+            "Every row of {scanned} is checked against the partition bound while reads and writes are \
+             blocked{also_scanned}. {advice}{existing_checks}"
+        )
+    }
+
+    /// Returns SQL that adds and validates a CHECK constraint on each scanned table, attaches the partition, and drops
+    /// the constraints.
     fn attach_with_checks(
-        &mut self,
+        &self,
         table: &Name,
         child: &Name,
         bound: &str,
-        conditions: &[(&Name, String)],
-    ) -> Vec<String> {
+        scans: &AttachScans,
+        conditions: &BoundConditions,
+    ) -> String {
+        let mut checks = Vec::new();
+        if scans.child {
+            checks.push((child, &conditions.within));
+        }
+        if let Some(default_partition) = &scans.default_partition {
+            checks.push((default_partition, &conditions.outside));
+        }
         let (mut steps, mut cleanup) = (Vec::new(), Vec::new());
-        for (relation, condition) in conditions {
+        for (relation, condition) in checks {
             let name = quote(&self.catalog.choose_name(relation, "bound", "check", &self.names));
             steps.push(format!(
                 "ALTER TABLE {relation} ADD CONSTRAINT {name} CHECK ({condition}) NOT VALID;"
@@ -145,7 +177,7 @@ impl Analyzer<'_> {
         }
         steps.push(format!("ALTER TABLE {table} ATTACH PARTITION {child} {bound};"));
         steps.extend(cleanup);
-        steps
+        steps.join("\n")
     }
 
     /// Returns the key elements of a clause such as `PARTITION BY RANGE (a, b)`.
@@ -201,43 +233,51 @@ impl Analyzer<'_> {
         finalize: bool,
     ) -> Effect {
         let child = self.catalog.resolve(child);
-        let default_partition = self.catalog.default_partition(table);
-        // CONCURRENTLY requires PostgreSQL 14 and is not allowed if there is a default partition.
-        let supports_concurrently = default_partition.is_none() && self.context.version >= 14;
-        let plain_detach =
-            format!("SET lock_timeout = '100ms';\nALTER TABLE {table} DETACH PARTITION {child};");
-        // These forms do not block queries on the parent. Report them only where they would fail.
+        self.lock(&child, AccessExclusive);
+        if concurrently {
+            self.check_concurrent_detach(table, &child);
+        }
         if concurrently || finalize {
-            self.lock(&child, AccessExclusive);
-            if concurrently && !supports_concurrently {
-                let why = default_partition.map_or_else(
-                    || "DETACH ... CONCURRENTLY requires PostgreSQL 14 or later".to_owned(),
-                    |default_partition| {
-                        format!(
-                            "CONCURRENTLY cannot be used because default partition {default_partition} exists"
-                        )
-                    },
-                );
-                let message = format!(
-                    "{why}. A plain DETACH needs a brief ACCESS EXCLUSIVE lock on {table}, so set a short lock_timeout."
-                );
-                self.danger(table, "H58", message, plain_detach);
-            } else if concurrently && self.context.in_transaction {
-                self.report_transaction_block(table, "DETACH PARTITION ... CONCURRENTLY");
-            }
             return Effect::brief(ShareUpdateExclusive);
         }
-        self.lock(&child, AccessExclusive);
-        if let Some(default_partition) = &default_partition {
-            self.lock(default_partition, AccessExclusive);
+        self.blocking_detach(table, &child)
+    }
+
+    fn concurrent_detach_blocker(&self, table: &Name) -> Option<String> {
+        if let Some(default_partition) = self.catalog.default_partition(table) {
+            Some(format!(
+                "CONCURRENTLY cannot be used because default partition {default_partition} exists"
+            ))
+        } else if self.context.version < 14 {
+            Some("DETACH ... CONCURRENTLY requires PostgreSQL 14 or later".to_owned())
+        } else {
+            None
         }
-        // The plain form blocks queries. Suggest `CONCURRENTLY` if possible, and otherwise a short lock timeout.
+    }
+
+    /// A concurrent detach does not block queries on the parent, so it is reported only where it would fail.
+    fn check_concurrent_detach(&mut self, table: &Name, child: &Name) {
+        if let Some(why) = self.concurrent_detach_blocker(table) {
+            let message = format!(
+                "{why}. A plain DETACH needs a brief ACCESS EXCLUSIVE lock on {table}, so set a short lock_timeout."
+            );
+            self.danger(table, "H58", message, detach_with_timeout_sql(table, child));
+        } else if self.context.in_transaction {
+            self.report_transaction_block(table, "DETACH PARTITION ... CONCURRENTLY");
+        }
+    }
+
+    /// Suggests `CONCURRENTLY` if possible, and otherwise a short lock timeout.
+    fn blocking_detach(&mut self, table: &Name, child: &Name) -> Effect {
+        if let Some(default_partition) = self.catalog.default_partition(table) {
+            self.lock(&default_partition, AccessExclusive);
+        }
         let mut message = format!(
             "The statement needs ACCESS EXCLUSIVE locks on {table} and {child}, and queries on all partitions queue behind it \
              while it waits for running queries."
         );
-        if !supports_concurrently {
-            self.danger(table, "H58", message, plain_detach);
+        if self.concurrent_detach_blocker(table).is_some() {
+            self.danger(table, "H58", message, detach_with_timeout_sql(table, child));
             return Effect::brief(AccessExclusive);
         }
         message.push_str(
@@ -264,4 +304,12 @@ impl Analyzer<'_> {
             ..Effect::brief(AccessExclusive)
         }
     }
+}
+
+fn has_condition(checks: &[&Expr], condition: &str) -> bool {
+    checks.iter().any(|check| same_condition(&check.sql, condition))
+}
+
+fn detach_with_timeout_sql(table: &Name, child: &Name) -> String {
+    format!("SET lock_timeout = '100ms';\nALTER TABLE {table} DETACH PARTITION {child};")
 }

@@ -3,10 +3,39 @@
 
 use super::Analyzer;
 use super::safe_sql::{EXPAND_HINT, Replacement};
-use crate::model::{Column, ConstraintKind, Expr, Generated, Name, TypeName, identifier, quote};
+use crate::model::{Column, Constraint, ConstraintKind, Expr, Generated, Name, TypeName, identifier, quote};
 
 /// The comment that precedes an UPDATE of all rows.
 const IN_BATCHES: &str = "-- in batches, each committed:";
+
+/// The source of a new column's values.
+#[derive(Clone, Copy)]
+enum ValueSource<'c> {
+    Sequence,
+    Stored(&'c Expr),
+    Virtual(&'c Expr),
+    VolatileDefault(&'c Expr),
+    /// Applies to the existing rows immediately, so NOT NULL can be part of the same statement.
+    ConstantDefault(&'c Expr),
+    NoDefault,
+}
+
+impl<'c> ValueSource<'c> {
+    fn of(column: &'c Column, default_forces_rewrite: bool) -> ValueSource<'c> {
+        if column.ty.is_serial() {
+            return ValueSource::Sequence;
+        }
+        let default = column.default.as_ref().filter(|default| !default.is_null());
+        match (&column.generated, default) {
+            (Some(Generated::Identity), _) => ValueSource::Sequence,
+            (Some(Generated::Stored(value)), _) => ValueSource::Stored(value),
+            (Some(Generated::Virtual(value)), _) => ValueSource::Virtual(value),
+            (None, Some(default)) if default_forces_rewrite => ValueSource::VolatileDefault(default),
+            (None, Some(default)) => ValueSource::ConstantDefault(default),
+            (None, None) => ValueSource::NoDefault,
+        }
+    }
+}
 
 impl Analyzer<'_> {
     /// Returns SQL that adds the column with its default and constraints, in steps that each hold locks only briefly:
@@ -20,11 +49,6 @@ impl Analyzer<'_> {
         default_forces_rewrite: bool,
     ) -> String {
         self.names.columns.push(column.name.clone());
-        let name = quote(&column.name);
-        let collation = column
-            .collation
-            .as_ref()
-            .map_or_else(String::new, |collation| format!(" COLLATE {collation}"));
         // A domain with constraints would force a table rewrite, so the column gets the domain's base type instead.
         let domain = self
             .catalog
@@ -34,95 +58,101 @@ impl Analyzer<'_> {
             || column.ty.without_serial().to_owned(),
             |domain| domain.base.to_string(),
         );
-        let add_column = format!("ADD COLUMN {name} {ty}{collation}");
-        let default = column.default.as_ref().filter(|default| !default.is_null());
-        let not_null = column
-            .constraints
-            .iter()
-            .any(|constraint| matches!(constraint.kind, ConstraintKind::NotNull { .. }));
-        // Track whether every row has a value from the start, and whether the column must end up NOT NULL.
-        let (mut filled_from_start, mut needs_not_null) = (false, not_null);
-
-        let mut steps = Vec::new();
-        // First add the column and fill it. There is one branch for each source of its values: a sequence, a stored or
-        // virtual generation expression, a default that may be volatile, and finally a constant default or none.
-        if column.ty.is_serial() || column.generated == Some(Generated::Identity) {
-            let sequence =
-                table.in_same_schema(self.catalog.choose_name(table, &column.name, "seq", &self.names));
-            let next_value = format!("nextval({})", pg_quote::literal(&sequence.to_string()));
-            steps.push(format!("CREATE SEQUENCE {sequence} AS {ty};"));
-            steps.push(self.alter(table, &[add_column]));
-            steps.push(format!("ALTER SEQUENCE {sequence} OWNED BY {table}.{name};"));
-            steps.push(self.alter(table, &[format!("ALTER COLUMN {name} SET DEFAULT {next_value}")]));
-            steps.push(backfill_sql(table, &name, &next_value));
-            needs_not_null = true;
-        } else if let Some(Generated::Stored(value)) = &column.generated {
-            steps.push(self.alter(table, &[add_column]));
-            steps.extend(self.sync_trigger_sql(table, &column.name, &value.sql));
-            steps.push(backfill_sql(table, &name, &value.sql));
-        } else if let Some(Generated::Virtual(value)) = &column.generated {
-            steps.push(self.alter(
-                table,
-                &[format!(
-                    "{add_column} GENERATED ALWAYS AS ({}) VIRTUAL",
-                    value.sql
-                )],
-            ));
-        } else if let Some(default) = default.filter(|_| default_forces_rewrite) {
-            steps.push(self.alter(table, &[add_column]));
-            steps.push(self.alter(
-                table,
-                &[format!("ALTER COLUMN {name} SET DEFAULT {}", default.sql)],
-            ));
-            steps.push(backfill_sql(table, &name, &default.sql));
-        } else {
-            // A constant default applies to the existing rows at once, so NOT NULL can be part of the same statement.
-            filled_from_start = default.is_some();
-            let default = default.map_or_else(String::new, |default| format!(" DEFAULT {}", default.sql));
-            let not_null = if filled_from_start && not_null {
-                " NOT NULL"
-            } else {
-                ""
-            };
-            steps.push(self.alter(table, &[format!("{add_column}{default}{not_null}")]));
-            if !filled_from_start && needs_not_null {
-                steps.push("-- backfill in batches, each committed; then:".to_owned());
-            }
-        }
+        let source = ValueSource::of(column, default_forces_rewrite);
+        let mut steps = self.add_and_fill_sql(table, column, &ty, source);
         if domain.is_some() {
             steps
                 .push("-- add the domain's constraint as a CHECK ... NOT VALID, then VALIDATE it".to_owned());
         }
-        // The steps for a primary key already make its column NOT NULL.
-        let is_primary_key = column
-            .constraints
-            .iter()
-            .any(|constraint| matches!(constraint.kind, ConstraintKind::PrimaryKey { .. }));
-        if needs_not_null && !filled_from_start && !is_primary_key {
-            // Add NOT NULL without a blocking scan, by first validating a NOT VALID constraint.
-            let nonblocking_form = self.not_null(table, &column.name);
-            steps.extend(self.statements(table, &nonblocking_form));
+        if needs_not_null_step(column, source) {
+            let safe_form = self.not_null(table, &column.name);
+            steps.extend(self.statements(table, &safe_form));
         }
-        // Finally add the remaining constraints, each in its nonblocking form.
         for constraint in &column.constraints {
-            let nonblocking_form = match &constraint.kind {
-                ConstraintKind::Check(_) | ConstraintKind::ForeignKey { .. } => {
-                    self.not_valid_first(table, constraint)
-                }
-                ConstraintKind::Unique { .. } | ConstraintKind::PrimaryKey { .. } => {
-                    match self.key_with_concurrent_index(table, constraint) {
-                        Replacement::SafeSql(safe_form) => safe_form,
-                        Replacement::Unchanged | Replacement::Unavailable(_) => {
-                            steps.extend(self.partitioned_key_sql(table, constraint));
-                            continue;
-                        }
-                    }
-                }
-                ConstraintKind::NotNull { .. } | ConstraintKind::Exclude { .. } => continue,
-            };
-            steps.extend(self.statements(table, &nonblocking_form));
+            steps.extend(self.nonblocking_constraint_sql(table, constraint));
         }
         steps.join("\n")
+    }
+
+    /// Returns SQL that adds the column with the type `ty`, and gives it a value in all rows.
+    fn add_and_fill_sql(
+        &self,
+        table: &Name,
+        column: &Column,
+        ty: &str,
+        source: ValueSource<'_>,
+    ) -> Vec<String> {
+        let name = quote(&column.name);
+        let collation = column
+            .collation
+            .as_ref()
+            .map_or_else(String::new, |collation| format!(" COLLATE {collation}"));
+        let add_column =
+            |clauses: &str| self.alter(table, &[format!("ADD COLUMN {name} {ty}{collation}{clauses}")]);
+        let set_default =
+            |value: &str| self.alter(table, &[format!("ALTER COLUMN {name} SET DEFAULT {value}")]);
+        match source {
+            ValueSource::Sequence => {
+                let sequence =
+                    table.in_same_schema(self.catalog.choose_name(table, &column.name, "seq", &self.names));
+                let next_value = format!("nextval({})", pg_quote::literal(&sequence.to_string()));
+                vec![
+                    format!("CREATE SEQUENCE {sequence} AS {ty};"),
+                    add_column(""),
+                    format!("ALTER SEQUENCE {sequence} OWNED BY {table}.{name};"),
+                    set_default(&next_value),
+                    backfill_sql(table, &name, &next_value),
+                ]
+            }
+            ValueSource::Stored(value) => {
+                let mut steps = vec![add_column("")];
+                steps.extend(self.sync_trigger_sql(table, &column.name, &value.sql));
+                steps.push(backfill_sql(table, &name, &value.sql));
+                steps
+            }
+            ValueSource::Virtual(value) => {
+                vec![add_column(&format!(
+                    " GENERATED ALWAYS AS ({}) VIRTUAL",
+                    value.sql
+                ))]
+            }
+            ValueSource::VolatileDefault(default) => vec![
+                add_column(""),
+                set_default(&default.sql),
+                backfill_sql(table, &name, &default.sql),
+            ],
+            ValueSource::ConstantDefault(default) => {
+                let not_null = if declares_not_null(column) {
+                    " NOT NULL"
+                } else {
+                    ""
+                };
+                vec![add_column(&format!(" DEFAULT {}{not_null}", default.sql))]
+            }
+            ValueSource::NoDefault if declares_not_null(column) => vec![
+                add_column(""),
+                "-- backfill in batches, each committed; then:".to_owned(),
+            ],
+            ValueSource::NoDefault => vec![add_column("")],
+        }
+    }
+
+    fn nonblocking_constraint_sql(&mut self, table: &Name, constraint: &Constraint) -> Vec<String> {
+        match &constraint.kind {
+            ConstraintKind::Check(_) | ConstraintKind::ForeignKey { .. } => {
+                let safe_form = self.not_valid_first(table, constraint);
+                self.statements(table, &safe_form)
+            }
+            ConstraintKind::Unique { .. } | ConstraintKind::PrimaryKey { .. } => {
+                match self.key_with_concurrent_index(table, constraint) {
+                    Replacement::SafeSql(safe_form) => self.statements(table, &safe_form),
+                    Replacement::Unchanged | Replacement::Unavailable(_) => {
+                        self.partitioned_key_sql(table, constraint)
+                    }
+                }
+            }
+            ConstraintKind::NotNull { .. } | ConstraintKind::Exclude { .. } => Vec::new(),
+        }
     }
 
     /// Returns SQL for a trigger that sets the column on every write.
@@ -207,6 +237,30 @@ impl Analyzer<'_> {
             format!("ALTER TABLE {table} RENAME COLUMN {column} TO {old};"),
             format!("ALTER TABLE {table} RENAME COLUMN {} TO {column};", quote(new)),
         ]
+    }
+}
+
+fn declares_not_null(column: &Column) -> bool {
+    column
+        .constraints
+        .iter()
+        .any(|constraint| matches!(constraint.kind, ConstraintKind::NotNull { .. }))
+}
+
+/// Returns whether NOT NULL must be added separately, after the column is filled.
+fn needs_not_null_step(column: &Column, source: ValueSource<'_>) -> bool {
+    let is_primary_key = column
+        .constraints
+        .iter()
+        .any(|constraint| matches!(constraint.kind, ConstraintKind::PrimaryKey { .. }));
+    // The steps for a primary key already make its column NOT NULL.
+    if is_primary_key {
+        return false;
+    }
+    match source {
+        ValueSource::Sequence => true,
+        ValueSource::ConstantDefault(_) => false,
+        _ => declares_not_null(column),
     }
 }
 

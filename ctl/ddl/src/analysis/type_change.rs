@@ -15,6 +15,31 @@ use super::{Analyzer, Severity};
 use crate::catalog::{TypeChangeCost, type_change};
 use crate::model::{Constraint, ConstraintKind, Expr, Name, TypeName, quote};
 
+/// An `ALTER COLUMN ... TYPE` subcommand.
+struct ColumnTypeChange<'a> {
+    column: &'a str,
+    old_type: Option<&'a TypeName>,
+    new_type: &'a TypeName,
+    sql: &'a str,
+    shadow_column_sql: &'a str,
+}
+
+/// How the new type's index operators compare with those of the old type.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Operators {
+    Same,
+    Different,
+}
+
+/// A foreign key that uses the changed column, on either side.
+struct AffectedForeignKey {
+    /// The table that has the constraint.
+    referencing: Name,
+    /// The table at the other end, as seen from the altered table.
+    other_table: Name,
+    constraint: Constraint,
+}
+
 impl Analyzer<'_> {
     /// Analyzes `ALTER COLUMN ... TYPE`, whose text is `sql`. Adds the findings, and returns the effect on the table:
     /// its lock, and whether it is scanned or rewritten.
@@ -30,55 +55,18 @@ impl Analyzer<'_> {
         let old_column = self.catalog.column(table, column).cloned();
         let old_type = old_column.as_ref().map(|old_column| &old_column.ty);
         let cost = self.type_change_cost(column, old_type, ty, using);
-        let mut effect = Effect::brief(AccessExclusive);
-        let mut rebuilds = DependentRebuilds::default();
         let shadow_column_sql = self.shadow_column(table, column, ty, collation, using);
-        // Report a rewrite of the table. `Free` means that there is none, although indexes may still be rebuilt.
-        // `FreeInUtc` is a change between `timestamp` and `timestamptz`, which is free only if the session's time zone
-        // is UTC (`context.utc`). In the `Unknown` cases, the column's old type is unknown.
-        match cost {
-            TypeChangeCost::Rewrite => {
-                let from = old_column
-                    .as_ref()
-                    .map_or_else(String::new, |old_column| format!(" from {}", old_column.ty));
-                let message = format!(
-                    "Changing {column}{from} to {ty} rewrites the table and its indexes while reads and writes are blocked."
-                );
-                self.danger(table, "H24", message, shadow_column_sql.clone());
-                effect = Effect::rewriting();
-            }
-            TypeChangeCost::FreeInUtc if !self.context.utc => {
-                let message = format!(
-                    "Unless the session's time zone is UTC, each value of {column} is converted and the table is rewritten \
-                     while reads and writes are blocked."
-                );
-                let safe_sql = format!(
-                    "-- only if the values are meant as UTC:\nSET timezone = 'UTC';\n{}",
-                    self.alter(table, &[sql.to_owned()])
-                );
-                self.danger(table, "H25", message, safe_sql);
-                effect = Effect::rewriting();
-            }
-            // The operators of `timestamp` and `timestamptz` differ, so `operators_change` is `true`.
-            TypeChangeCost::FreeInUtc => self.find_rebuilt_indexes(table, column, true, &mut rebuilds),
-            TypeChangeCost::Free { same_operators } => {
-                self.find_rebuilt_indexes(table, column, !same_operators, &mut rebuilds)
-            }
-            TypeChangeCost::UnknownOftenFree => {
-                let message = format!(
-                    "The current type of {column} is unknown. Changing to {ty} rewrites the table unless the current type is \
-                     varchar, text or the same type with a smaller limit. Use --schema to check."
-                );
-                self.add_relation_finding(table, "H24", Severity::Warning, message, String::new());
-            }
-            TypeChangeCost::UnknownLikelyRewrite => {
-                let message = format!(
-                    "The current type of {column} is unknown. Unless it is {ty} with a smaller limit, the table is rewritten \
-                     while reads and writes are blocked. Use --schema to check."
-                );
-                self.danger(table, "H24", message, shadow_column_sql.clone());
-                effect = Effect::rewriting();
-            }
+        let change = ColumnTypeChange {
+            column,
+            old_type,
+            new_type: ty,
+            sql,
+            shadow_column_sql: &shadow_column_sql,
+        };
+        let mut effect = self.report_type_rewrite(table, &change, cost);
+        let mut rebuilds = DependentRebuilds::default();
+        if let Some(operators) = self.operators_without_rewrite(cost) {
+            self.find_rebuilt_indexes(table, column, operators, &mut rebuilds);
         }
         if let Some(collation) = collation
             && self.may_be_indexed(table, column)
@@ -106,6 +94,70 @@ impl Analyzer<'_> {
             }
         }
         effect
+    }
+
+    /// Reports a certain or possible rewrite of the table, and returns the effect without the dependent objects.
+    fn report_type_rewrite(
+        &mut self,
+        table: &Name,
+        change: &ColumnTypeChange<'_>,
+        cost: TypeChangeCost,
+    ) -> Effect {
+        let (column, ty) = (change.column, change.new_type);
+        match cost {
+            TypeChangeCost::Rewrite => {
+                let from = change
+                    .old_type
+                    .map_or_else(String::new, |old_type| format!(" from {old_type}"));
+                let message = format!(
+                    "Changing {column}{from} to {ty} rewrites the table and its indexes while reads and writes are blocked."
+                );
+                self.danger(table, "H24", message, change.shadow_column_sql.to_owned());
+                Effect::rewriting()
+            }
+            TypeChangeCost::FreeInUtc if !self.context.utc => {
+                let message = format!(
+                    "Unless the session's time zone is UTC, each value of {column} is converted and the table is rewritten \
+                     while reads and writes are blocked."
+                );
+                let safe_sql = format!(
+                    "-- only if the values are meant as UTC:\nSET timezone = 'UTC';\n{}",
+                    self.alter(table, &[change.sql.to_owned()])
+                );
+                self.danger(table, "H25", message, safe_sql);
+                Effect::rewriting()
+            }
+            TypeChangeCost::FreeInUtc | TypeChangeCost::Free { .. } => Effect::brief(AccessExclusive),
+            TypeChangeCost::UnknownOftenFree => {
+                let message = format!(
+                    "The current type of {column} is unknown. Changing to {ty} rewrites the table unless the current type is \
+                     varchar, text or the same type with a smaller limit. Use --schema to check."
+                );
+                self.add_relation_finding(table, "H24", Severity::Warning, message, String::new());
+                Effect::brief(AccessExclusive)
+            }
+            TypeChangeCost::UnknownLikelyRewrite => {
+                let message = format!(
+                    "The current type of {column} is unknown. Unless it is {ty} with a smaller limit, the table is rewritten \
+                     while reads and writes are blocked. Use --schema to check."
+                );
+                self.danger(table, "H24", message, change.shadow_column_sql.to_owned());
+                Effect::rewriting()
+            }
+        }
+    }
+
+    /// Returns `None` if the change may rewrite the table.
+    fn operators_without_rewrite(&self, cost: TypeChangeCost) -> Option<Operators> {
+        match cost {
+            TypeChangeCost::Free { same_operators: true } => Some(Operators::Same),
+            TypeChangeCost::Free {
+                same_operators: false,
+            } => Some(Operators::Different),
+            // The operators of `timestamp` and `timestamptz` differ.
+            TypeChangeCost::FreeInUtc if self.context.utc => Some(Operators::Different),
+            _ => None,
+        }
     }
 
     fn type_change_cost(
@@ -159,13 +211,12 @@ impl Analyzer<'_> {
         self.danger(table, "H30", message, safe_sql);
     }
 
-    /// Finds the indexes that are rebuilt although the table is not rewritten. `operators_change` is whether the type's
-    /// operators change.
+    /// Finds the indexes that are rebuilt although the table is not rewritten.
     fn find_rebuilt_indexes(
         &self,
         table: &Name,
         column: &str,
-        operators_change: bool,
+        operators: Operators,
         rebuilds: &mut DependentRebuilds,
     ) {
         for (name, index) in self.catalog.indexes_of(table) {
@@ -180,7 +231,7 @@ impl Analyzer<'_> {
                 "H26"
             } else if is_in_partial_or_expression_index {
                 "H27"
-            } else if is_key_column && operators_change {
+            } else if is_key_column && operators == Operators::Different {
                 "H24"
             } else {
                 continue;
@@ -227,6 +278,50 @@ impl Analyzer<'_> {
         }
     }
 
+    /// Returns the table's own foreign keys on `column`, and then those of other tables that reference it.
+    fn foreign_keys_using(&self, table: &Name, column: &str) -> Vec<AffectedForeignKey> {
+        let includes_column = |columns: &[String]| columns.iter().any(|name| name == column);
+        let mut foreign_keys = Vec::new();
+        let mut in_primary_key = false;
+        for constraint in self
+            .catalog
+            .table(table)
+            .into_iter()
+            .flat_map(|entry| &entry.constraints)
+        {
+            match &constraint.kind {
+                ConstraintKind::PrimaryKey { columns, .. } => in_primary_key |= includes_column(columns),
+                ConstraintKind::ForeignKey { columns, parent, .. } if includes_column(columns) => {
+                    foreign_keys.push(AffectedForeignKey {
+                        referencing: table.clone(),
+                        other_table: parent.clone(),
+                        constraint: constraint.clone(),
+                    });
+                }
+                _ => {}
+            }
+        }
+        for (child, constraint) in self.catalog.referencing(table) {
+            let ConstraintKind::ForeignKey { parent_columns, .. } = &constraint.kind else {
+                continue;
+            };
+            // A foreign key without a column list references the primary key.
+            let references_column = if parent_columns.is_empty() {
+                in_primary_key
+            } else {
+                includes_column(parent_columns)
+            };
+            if references_column && child != table {
+                foreign_keys.push(AffectedForeignKey {
+                    referencing: child.clone(),
+                    other_table: child.clone(),
+                    constraint: constraint.clone(),
+                });
+            }
+        }
+        foreign_keys
+    }
+
     /// Adds to `rebuilds` the foreign keys that use `column`, and records the locks and scans of checking them again.
     fn find_revalidated_foreign_keys(
         &mut self,
@@ -234,41 +329,12 @@ impl Analyzer<'_> {
         column: &str,
         rebuilds: &mut DependentRebuilds,
     ) {
-        // Collect the foreign keys that use the column on either side. Each entry holds the table at the other end, the
-        // referencing table and the constraint.
-        let mut foreign_keys: Vec<(Name, Name, Constraint)> = Vec::new();
-        for constraint in self
-            .catalog
-            .table(table)
-            .into_iter()
-            .flat_map(|entry| &entry.constraints)
-        {
-            if let ConstraintKind::ForeignKey { columns, parent, .. } = &constraint.kind
-                && columns.iter().any(|name| name == column)
-            {
-                foreign_keys.push((parent.clone(), table.clone(), constraint.clone()));
-            }
-        }
-        // The loop above found the table's own foreign keys. This one finds those of other tables that reference it.
-        for (child, constraint) in self
-            .catalog
-            .referencing(table)
-            .filter(|(child, _)| *child != table)
-        {
-            if let ConstraintKind::ForeignKey { parent_columns, .. } = &constraint.kind {
-                // A foreign key without a column list references the primary key.
-                let in_primary_key = self.catalog.table(table).is_some_and(|entry| {
-                    entry.constraints.iter().any(|declared| matches!(&declared.kind, ConstraintKind::PrimaryKey { columns, .. } if columns.iter().any(|name| name == column)))
-                });
-                if parent_columns.iter().any(|name| name == column)
-                    || parent_columns.is_empty() && in_primary_key
-                {
-                    foreign_keys.push((child.clone(), child.clone(), constraint.clone()));
-                }
-            }
-        }
-        // Report each foreign key, and add its removal and recreation to the safe form.
-        for (other_table, referencing, constraint) in foreign_keys {
+        for foreign_key in self.foreign_keys_using(table, column) {
+            let AffectedForeignKey {
+                referencing,
+                other_table,
+                constraint,
+            } = foreign_key;
             self.lock(&other_table, AccessExclusive);
             self.scan_for_foreign_key(&referencing, &other_table);
             let message = format!(
