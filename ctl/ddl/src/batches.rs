@@ -6,8 +6,8 @@
 
 use crate::catalog::functions::{FunctionKind, function_kind};
 use crate::catalog::{Catalog, Function, UnsafeTrigger};
-use crate::model::{Constraint, ConstraintKind, Name};
-use crate::parse::{SqlTokenKind, UpdateParts, pin_current_time, update_parts, with_tokens};
+use crate::model::{Body, ConstraintKind, Expr, Name};
+use crate::parse::{SqlToken, SqlTokenKind, UpdateParts, pin_current_time, update_parts, with_tokens};
 use std::collections::BTreeSet;
 
 /// SQL for the start time of the whole update. `pgctl-agent`, which runs the batches, passes that time in the setting
@@ -108,40 +108,24 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
     if catalog.search_path.has_other_role() {
         return Err(Unbatchable::OtherRole);
     }
-    // No function may read a relation. `combined_expr` holds the SET and WHERE
-    // clauses as one expression.
+    // No function may read a relation.
     let mut changed = catalog.changed_by_update(table)?;
     changed.extend(catalog.tables.keys().map(|table| table.name.to_lowercase()));
     check_calls(&parts.combined_expr.calls, &changed, catalog)?;
-    // `t.f` calls `f(t)` unless `f` is a column.
-    let mut attributes = parts.combined_expr.names.clone();
-    attributes.retain(|name| catalog.functions.contains_key(name) && catalog.column(table, name).is_none());
-    check_calls(&attributes, &changed, catalog)?;
+    check_calls(
+        &attribute_calls(&parts.combined_expr, table, catalog),
+        &changed,
+        catalog,
+    )?;
     if catalog.table(table).is_some_and(|it| it.forces_row_security) {
         return Err(Unbatchable::Policy);
     }
-    // Any expression may call the functions behind user-defined operators and casts, so check them all.
-    for function in &catalog.implicit_functions {
-        if let Some(definition) = catalog.functions.get(function)
-            && let Some(relation) = catalog.find_dependency(&definition.body, &changed)
-        {
-            return Err(Unbatchable::ImplicitCallReadsChanges {
-                function: function.clone(),
-                relation,
-            });
-        }
-        check_body(function, catalog, &mut BTreeSet::new())?;
-    }
+    check_implicit_calls(&changed, catalog)?;
     if parts.has_subquery {
         return Err(Unbatchable::Subquery);
     }
     check_conversions(&parts, table, catalog)?;
-    // These literals are evaluated anew in each batch.
-    let relative_times = ["'now'", "'today'", "'tomorrow'", "'yesterday'"];
-    let lower = parts.combined_expr.sql.to_lowercase();
-    if let Some(time) = relative_times.iter().find(|time| lower.contains(**time)) {
-        return Err(Unbatchable::RelativeTime(time));
-    }
+    check_relative_times(&parts.combined_expr.sql)?;
     // The word `DEFAULT` evaluates a column's default expression, which needs checks of its own.
     if parts.combined_expr.names.iter().any(|name| name == "default") {
         check_defaults(&parts.columns, table, &changed, catalog)?;
@@ -151,6 +135,39 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
     parts.set = pin_current_time(&parts.set, START_TIME_SQL);
     parts.filter = pin_current_time(&parts.filter, START_TIME_SQL);
     Ok(parts)
+}
+
+/// Returns the functions that `expr` may call without parentheses: `t.f` calls `f(t)` unless `f` is a column.
+fn attribute_calls(expr: &Expr, table: &Name, catalog: &Catalog) -> Vec<String> {
+    let mut names = expr.names.clone();
+    names.retain(|name| catalog.functions.contains_key(name) && catalog.column(table, name).is_none());
+    names
+}
+
+/// Any expression may call the functions behind user-defined operators and casts, so all of them are checked.
+fn check_implicit_calls(changed: &BTreeSet<String>, catalog: &Catalog) -> Result<(), Unbatchable> {
+    for function in &catalog.implicit_functions {
+        if let Some(definition) = catalog.functions.get(function)
+            && let Some(relation) = catalog.find_dependency(&definition.body, changed)
+        {
+            return Err(Unbatchable::ImplicitCallReadsChanges {
+                function: function.clone(),
+                relation,
+            });
+        }
+        check_body(function, catalog, &mut BTreeSet::new())?;
+    }
+    Ok(())
+}
+
+/// Rejects the literals that each batch would evaluate again.
+fn check_relative_times(sql: &str) -> Result<(), Unbatchable> {
+    let relative_times = ["'now'", "'today'", "'tomorrow'", "'yesterday'"];
+    let lower = sql.to_lowercase();
+    match relative_times.into_iter().find(|time| lower.contains(*time)) {
+        Some(time) => Err(Unbatchable::RelativeTime(time)),
+        None => Ok(()),
+    }
 }
 
 /// Rejects the functions in `names` that may read a relation in `changed`, or whose inputs are unknown.
@@ -194,36 +211,35 @@ fn check_body<'a>(
     catalog: &'a Catalog,
     visited: &mut BTreeSet<&'a str>,
 ) -> Result<(), Unbatchable> {
+    let Some(Function { body, .. }) = catalog.functions.get(function) else {
+        return Ok(());
+    };
+    if !visited.insert(function) {
+        return Ok(());
+    }
+    if let Some(word) = body.words.iter().find(|word| is_unsteady(word, body, catalog)) {
+        return Err(Unbatchable::Unsteady {
+            function: function.to_owned(),
+            word: word.clone(),
+        });
+    }
+    // A call needs no parentheses, so any word may be one.
+    body.words
+        .iter()
+        .try_for_each(|call| check_body(call, catalog, visited))
+}
+
+/// Returns whether a word of `body` may stand for a value that differs between batches.
+fn is_unsteady(word: &str, body: &Body, catalog: &Catalog) -> bool {
     const UNSTEADY: &str = "now today tomorrow yesterday transaction_timestamp statement_timestamp current_timestamp \
                             localtimestamp current_date current_time localtime current_setting show";
     const PLPGSQL: [&str; 7] = ["assert", "elseif", "elsif", "if", "loop", "return", "while"];
-    let Some(Function { body, .. }) = catalog
-        .functions
-        .get(function)
-        .filter(|_| visited.insert(function))
-    else {
-        return Ok(());
-    };
-    let is_unsteady = |word: &&String| {
-        let is_unknown_call = body.calls.contains(*word)
-            && !catalog.functions.contains_key(*word)
-            && !PLPGSQL.contains(&word.as_str())
-            && !is_safe_builtin(word);
-        let is_catalog =
-            word.starts_with("pg_") && !["pg_catalog", "pg_sleep", "pg_temp"].contains(&word.as_str());
-        is_unknown_call || is_catalog || UNSTEADY.split(' ').any(|it| it == *word)
-    };
-    match body.words.iter().find(is_unsteady).cloned() {
-        Some(word) => Err(Unbatchable::Unsteady {
-            function: function.to_owned(),
-            word,
-        }),
-        // A call needs no parentheses, so any word may be one.
-        None => body
-            .words
-            .iter()
-            .try_for_each(|call| check_body(call, catalog, visited)),
-    }
+    let is_unknown_call = body.calls.contains(word)
+        && !catalog.functions.contains_key(word)
+        && !PLPGSQL.contains(&word)
+        && !is_safe_builtin(word);
+    let is_catalog = word.starts_with("pg_") && !["pg_catalog", "pg_sleep", "pg_temp"].contains(&word);
+    is_unknown_call || is_catalog || UNSTEADY.split(' ').any(|it| it == word)
 }
 
 /// Rejects assignments that read an assigned column, such as `balance = balance * 100`. A transfer between an updated
@@ -231,35 +247,46 @@ fn check_body<'a>(
 /// but on a unique column their success depends on the order of the rows.
 fn check_conversions(parts: &UpdateParts, table: &Name, catalog: &Catalog) -> Result<(), Unbatchable> {
     for assignment in &parts.assignments {
-        let read: Vec<&String> = assignment
-            .names
-            .iter()
-            .skip(1)
-            .filter(|name| parts.columns.contains(name))
-            .collect();
-        let Some(column) = read.first().copied() else {
+        let Some((target, operands)) = assignment.names.split_first() else {
             continue;
         };
+        let mut assigned_operands = operands.iter().filter(|name| parts.columns.contains(name));
+        let Some(column) = assigned_operands.next() else {
+            continue;
+        };
+        let reads_only_target = column == target && assigned_operands.next().is_none();
         let is_unique = catalog
             .indexes_of(table)
             .any(|(_, index)| index.unique && index.keys.contains(&Some(column.clone())));
-        let is_safe = with_tokens("UPDATE t SET ", &assignment.sql, |tokens| match tokens {
-            [_, _, _, sign, number] => {
-                (sign.is("+") || sign.is("-")) && number.kind == SqlTokenKind::Number && !is_unique
-            }
-            [_, _, function, open, arguments @ .., _] if open.is("(") => {
-                IDEMPOTENT_FUNCTIONS.iter().any(|name| function.is(name))
-                    && arguments
-                        .iter()
-                        .all(|token| token.kind != SqlTokenKind::Symbol || token.is(","))
-            }
-            _ => false,
+        let is_safe = with_tokens("UPDATE t SET ", &assignment.sql, |tokens| {
+            normalizes(tokens) || (adds_constant(tokens) && !is_unique)
         });
-        if is_safe != Some(true) || read.len() > 1 || assignment.names.first() != Some(column) {
+        if !reads_only_target || is_safe != Some(true) {
             return Err(Unbatchable::Conversion(column.clone()));
         }
     }
     Ok(())
+}
+
+/// Recognizes an assignment such as `a = a + 1`.
+fn adds_constant(assignment: &[SqlToken<'_>]) -> bool {
+    let [_target, _equals, _operand, sign, number] = assignment else {
+        return false;
+    };
+    (sign.is("+") || sign.is("-")) && number.kind == SqlTokenKind::Number
+}
+
+/// Recognizes an assignment such as `a = lower(a)`.
+fn normalizes(assignment: &[SqlToken<'_>]) -> bool {
+    let [_target, _equals, function, open, arguments @ .., _close] = assignment else {
+        return false;
+    };
+    open.is("(")
+        && IDEMPOTENT_FUNCTIONS.iter().any(|name| function.is(name))
+        && !arguments.is_empty()
+        && arguments
+            .iter()
+            .all(|token| token.kind != SqlTokenKind::Symbol || token.is(","))
 }
 
 /// Checks the default expressions that `SET a = DEFAULT` would evaluate.
@@ -311,13 +338,12 @@ fn check_constraints(columns: &[String], table: &Name, catalog: &Catalog) -> Res
         }
     }
     // No foreign key may reference an updated column either.
-    let references_updated_column = |constraint: &&Constraint| matches!(&constraint.kind, ConstraintKind::ForeignKey { parent_columns, .. } if parent_columns.iter().any(is_updated));
-    match catalog
-        .referencing(table)
-        .map(|(_, constraint)| constraint)
-        .find(references_updated_column)
-    {
-        Some(constraint) => Err(Unbatchable::ReferencedColumn(constraint.name.clone())),
-        None => Ok(()),
+    for (_, constraint) in catalog.referencing(table) {
+        if let ConstraintKind::ForeignKey { parent_columns, .. } = &constraint.kind
+            && parent_columns.iter().any(is_updated)
+        {
+            return Err(Unbatchable::ReferencedColumn(constraint.name.clone()));
+        }
     }
+    Ok(())
 }

@@ -9,6 +9,8 @@ use super::references::Link;
 use super::{Catalog, Table};
 use crate::model::{Constraint, ConstraintKind, Expr, Name, rename_identifier};
 
+const REFERENCES: &str = "references";
+
 impl Catalog {
     pub(super) fn rename_table(&mut self, from: &Name, to: &Name) {
         // Update the child tables, foreign keys and views that refer to the table.
@@ -50,67 +52,41 @@ impl Catalog {
         table_and_descendants.push(table.clone());
         for name in table_and_descendants {
             self.update_table(&name, |entry| {
-                for column in &mut entry.columns {
-                    if column.name == from {
-                        to.clone_into(&mut column.name);
-                    }
-                    for constraint in &mut column.constraints {
-                        rename_in_constraint(constraint, from, to);
-                    }
-                }
-                for constraint in &mut entry.constraints {
+                rename_in_names(entry.columns.iter_mut().map(|column| &mut column.name), from, to);
+                for constraint in entry.all_constraints_mut() {
                     rename_in_constraint(constraint, from, to);
                 }
             });
-            let indexes: Vec<Name> = self.links.referrers(Link::Index, &name).cloned().collect();
-            for index in indexes {
-                let Some(index) = self.indexes.get_mut(&index) else {
-                    continue;
-                };
-                rename_in_names(index.keys.iter_mut().flatten(), from, to);
-                for expr in index.expressions.iter_mut().chain(&mut index.predicate) {
-                    rename_in_expr(expr, from, to);
-                }
-                index.definition = rename_identifier(&index.definition, from, to);
-            }
+            self.rename_column_in_indexes(&name, from, to);
         }
-        // Update the foreign keys that reference the column.
         let referencing_tables: Vec<Name> = self.links.referrers(Link::ForeignKey, table).cloned().collect();
         for other in referencing_tables {
             self.update_table(&other, |entry| {
                 for constraint in &mut entry.constraints {
-                    if let ConstraintKind::ForeignKey {
-                        parent,
-                        parent_columns,
-                        ..
-                    } = &mut constraint.kind
-                        && parent == table
-                        && parent_columns.iter().any(|column| column == from)
-                    {
-                        rename_in_names(parent_columns.iter_mut(), from, to);
-                        // Only the SQL after `REFERENCES` names columns of the referenced table.
-                        let (head, tail) = constraint.body.split_at(
-                            constraint
-                                .body
-                                .to_ascii_lowercase()
-                                .find("references")
-                                .unwrap_or(0),
-                        );
-                        constraint.body = format!("{head}{}", rename_identifier(tail, from, to));
-                    }
+                    rename_referenced_column(constraint, table, from, to);
                 }
             });
+        }
+    }
+
+    fn rename_column_in_indexes(&mut self, table: &Name, from: &str, to: &str) {
+        let indexes: Vec<Name> = self.links.referrers(Link::Index, table).cloned().collect();
+        for index in indexes {
+            let Some(index) = self.indexes.get_mut(&index) else {
+                continue;
+            };
+            rename_in_names(index.keys.iter_mut().flatten(), from, to);
+            for expr in index.expressions.iter_mut().chain(&mut index.predicate) {
+                rename_in_expr(expr, from, to);
+            }
+            index.definition = rename_identifier(&index.definition, from, to);
         }
     }
 
     /// Renames a constraint and its index, which share a name.
     pub(super) fn rename_constraint(&mut self, table: &Name, from: &str, to: &str) {
         self.update_table(table, |entry| {
-            let columns = entry
-                .columns
-                .iter_mut()
-                .flat_map(|column| &mut column.constraints);
-            for constraint in columns.chain(&mut entry.constraints) {
+            for constraint in entry.all_constraints_mut() {
                 if constraint.name.as_deref() == Some(from) {
                     constraint.name = Some(to.to_owned());
                 }
@@ -156,40 +132,56 @@ fn retarget_references(table: &mut Table, from: &Name, to: &Name) {
     if table.body.words.remove(&from.name.to_lowercase()) {
         table.body.words.insert(to.name.to_lowercase());
     }
-    let columns = table
-        .columns
-        .iter_mut()
-        .flat_map(|column| &mut column.constraints);
-    for constraint in columns.chain(&mut table.constraints) {
+    for constraint in table.all_constraints_mut() {
         if let ConstraintKind::ForeignKey { parent, .. } = &mut constraint.kind
             && parent == from
         {
             parent.clone_from(to);
-            // In the SQL text, replace the table name that follows `REFERENCES`.
-            if let Some(keyword_start) = constraint.body.to_ascii_lowercase().find("references") {
-                let keyword_end = keyword_start + "references".len();
-                let rest = constraint.body[keyword_end..].trim_start();
-                let table_name_end = rest
-                    .find(|c: char| c.is_whitespace() || c == '(')
-                    .unwrap_or(rest.len());
-                constraint.body = format!(
-                    "{} {to}{}",
-                    &constraint.body[..keyword_end],
-                    &rest[table_name_end..]
-                );
+            if let Some(body) = with_referenced_table(&constraint.body, to) {
+                constraint.body = body;
             }
         }
     }
 }
 
+fn find_references_keyword(sql: &str) -> Option<usize> {
+    sql.to_ascii_lowercase().find(REFERENCES)
+}
+
+/// Replaces the table name that follows `REFERENCES`.
+fn with_referenced_table(sql: &str, table: &Name) -> Option<String> {
+    let (head, rest) = sql.split_at(find_references_keyword(sql)? + REFERENCES.len());
+    let rest = rest.trim_start();
+    let table_name_end = rest
+        .find(|c: char| c.is_whitespace() || c == '(')
+        .unwrap_or(rest.len());
+    Some(format!("{head} {table}{}", &rest[table_name_end..]))
+}
+
+/// Renames a column of `table` in `constraint`, if that is a foreign key that references the column.
+fn rename_referenced_column(constraint: &mut Constraint, table: &Name, from: &str, to: &str) {
+    let ConstraintKind::ForeignKey {
+        parent,
+        parent_columns,
+        ..
+    } = &mut constraint.kind
+    else {
+        return;
+    };
+    if *parent != *table || !parent_columns.iter().any(|column| column == from) {
+        return;
+    }
+    rename_in_names(parent_columns.iter_mut(), from, to);
+    // Only the SQL after `REFERENCES` names columns of the referenced table.
+    let references_at = find_references_keyword(&constraint.body).unwrap_or(0);
+    let (head, tail) = constraint.body.split_at(references_at);
+    constraint.body = format!("{head}{}", rename_identifier(tail, from, to));
+}
+
 /// Renames a column of the constraint's own table. The SQL after `REFERENCES` names columns of the referenced table, so
 /// it is left unchanged.
 fn rename_in_constraint(constraint: &mut Constraint, from: &str, to: &str) {
-    let references_at = constraint
-        .body
-        .to_ascii_lowercase()
-        .find("references")
-        .unwrap_or(constraint.body.len());
+    let references_at = find_references_keyword(&constraint.body).unwrap_or(constraint.body.len());
     let (head, tail) = constraint.body.split_at(references_at);
     constraint.body = format!("{}{tail}", rename_identifier(head, from, to));
     match &mut constraint.kind {

@@ -184,75 +184,10 @@ impl Catalog {
 
     /// Applies a subcommand that changes a column or constraint, then removes the indexes that are dropped with it.
     fn alter_columns(&mut self, table: &Name, action: &TableAction) {
-        self.update_table(table, |entry| match action {
-            TableAction::DropColumn { column, .. } => {
-                entry.columns.retain(|other| other.name != *column);
-                entry.constraints.retain(|constraint| !constraint.uses_column(column));
-            }
-            TableAction::SetNotNull(column) => entry.constraints.push(Constraint {
-                name: Some(object_name(&table.name, column, "not_null")),
-                kind: ConstraintKind::NotNull {
-                    column: column.clone(),
-                },
-                not_valid: false,
-                not_enforced: false,
-                body: String::new(),
-            }),
-            TableAction::DropNotNull(column) => {
-                let is_not_null_on_column = |constraint: &Constraint| matches!(&constraint.kind, ConstraintKind::NotNull { column: named } if named == column);
-                entry.constraints.retain(|constraint| !is_not_null_on_column(constraint));
-                for other in entry.columns.iter_mut().filter(|other| other.name == *column) {
-                    other.constraints.retain(|constraint| !is_not_null_on_column(constraint));
-                }
-            }
-            TableAction::SetType { column, ty, .. } => {
-                for other in entry.columns.iter_mut().filter(|other| other.name == *column) {
-                    other.ty = ty.clone();
-                }
-            }
-            TableAction::AlterConstraint { name, enforced: Some(enforced) } => {
-let of_columns = entry.columns.iter_mut().flat_map(|column| &mut column.constraints);
-for constraint in entry.constraints.iter_mut().chain(of_columns) {
-if constraint.name.as_deref() == Some(name) { constraint.not_enforced = !enforced; } } }
-TableAction::ValidateConstraint(name) => {
-                for constraint in &mut entry.constraints {
-                    if constraint.name.as_deref() == Some(name) {
-                        constraint.not_valid = false;
-                    }
-                }
-            }
-            TableAction::DropConstraint { name, .. } => {
-                entry
-                    .constraints
-                    .retain(|constraint| constraint.name.as_deref() != Some(name));
-                for column in &mut entry.columns {
-                    column
-                        .constraints
-                        .retain(|constraint| constraint.name.as_deref() != Some(name));
-                }
-            }
-            // The other subcommands, such as a change of a default or of storage options, are not tracked.
-            _ => {}
-            });
-        // Remove the indexes that use a dropped column or back a dropped constraint.
+        self.update_table(table, |entry| entry.alter(&table.name, action));
         match action {
             TableAction::DropColumn { column, .. } => {
-                let uses_column = |index: &Index| {
-                    index.keys.contains(&Some(column.clone()))
-                        || index
-                            .expressions
-                            .iter()
-                            .chain(&index.predicate)
-                            .any(|expr| expr.mentions(column))
-                };
-                let dropped_indexes: Vec<Name> = self
-                    .indexes_of(table)
-                    .filter(|(_, index)| uses_column(index))
-                    .map(|(name, _)| name.clone())
-                    .collect();
-                for index in dropped_indexes {
-                    self.take_index(&index);
-                }
+                self.drop_indexes_if(table, |index| index.uses_column(column))
             }
             TableAction::DropConstraint { name, .. } => {
                 self.take_index(&table.in_same_schema(name.clone()));
@@ -261,15 +196,23 @@ TableAction::ValidateConstraint(name) => {
         }
     }
 
+    fn drop_indexes_if(&mut self, table: &Name, is_dropped: impl Fn(&Index) -> bool) {
+        let dropped: Vec<Name> = self
+            .indexes_of(table)
+            .filter(|(_, index)| is_dropped(index))
+            .map(|(name, _)| name.clone())
+            .collect();
+        for index in dropped {
+            self.take_index(&index);
+        }
+    }
+
     /// Applies a change of the sequence's name or owning table. Other changes are not tracked.
     pub(super) fn alter_sequence(&mut self, sequence: &Name, action: &SequenceAction) {
         let sequence = self.resolve(sequence);
-        let owner = match action {
-            SequenceAction::OwnedBy(Some(table)) => Some(self.resolve(table)),
-            _ => None,
-        };
         match action {
-            SequenceAction::OwnedBy(_) => {
+            SequenceAction::OwnedBy(table) => {
+                let owner = table.as_ref().map(|table| self.resolve(table));
                 if let Some(entry) = self.sequences.get_mut(&sequence) {
                     entry.owned_by = owner;
                 }
@@ -299,51 +242,139 @@ TableAction::ValidateConstraint(name) => {
             DroppedKind::Table
             | DroppedKind::ForeignTable
             | DroppedKind::View
-            | DroppedKind::MaterializedView => {
-                // Partitions are dropped with their table. Tables that merely inherit from it are not removed here.
-                let partitions: Vec<Name> = self
-                    .descendants(name)
-                    .into_iter()
-                    .filter(|child| self.tables.get(child).is_some_and(|table| table.bound.is_some()))
-                    .collect();
-                // CASCADE drops the dependent views. Without CASCADE, a successful drop implies that there are none.
-                let views: Vec<Name> = self.views_of(name).cloned().collect();
-                for view in views {
-                    self.drop_object(DroppedKind::View, &view);
-                }
-                // Remove the foreign keys that reference the table.
-                let referencing_tables: Vec<Name> =
-                    self.referencing(name).map(|(other, _)| other.clone()).collect();
-                for other in referencing_tables {
-                    self.update_table(&other, |entry| {
-                        entry.constraints.retain(|constraint| {
-                            !matches!(&constraint.kind, ConstraintKind::ForeignKey { parent, .. } if parent == name)
-                        });
-                    });
-                }
-                // Finally remove the table and its partitions, with their indexes and triggers.
-                for table in partitions.iter().chain([name]) {
-                    self.take_table(table);
-                    let indexes: Vec<Name> = self.indexes_of(table).map(|(name, _)| name.clone()).collect();
-                    for index in indexes {
-                        self.take_index(&index);
-                    }
-                }
-                self.triggers
-                    .retain(|trigger| trigger.table != *name && !partitions.contains(&trigger.table));
+            | DroppedKind::MaterializedView => self.drop_relation(name),
+            DroppedKind::Schema => self.drop_schema(&name.name),
+            DroppedKind::Function | DroppedKind::Publication | DroppedKind::Other => {}
+        }
+    }
+
+    fn drop_relation(&mut self, name: &Name) {
+        // Partitions are dropped with their table. Tables that merely inherit from it are not removed here.
+        let partitions: Vec<Name> = self
+            .descendants(name)
+            .into_iter()
+            .filter(|child| self.tables.get(child).is_some_and(|table| table.bound.is_some()))
+            .collect();
+        // CASCADE drops the dependent views. Without CASCADE, a successful drop implies that there are none.
+        let views: Vec<Name> = self.views_of(name).cloned().collect();
+        for view in views {
+            self.drop_relation(&view);
+        }
+        self.drop_foreign_keys_to(name);
+        for table in partitions.iter().chain([name]) {
+            self.take_table(table);
+            self.drop_indexes_if(table, |_| true);
+        }
+        self.triggers
+            .retain(|trigger| trigger.table != *name && !partitions.contains(&trigger.table));
+    }
+
+    fn drop_foreign_keys_to(&mut self, table: &Name) {
+        let references_table = |constraint: &Constraint| match &constraint.kind {
+            ConstraintKind::ForeignKey { parent, .. } => parent == table,
+            _ => false,
+        };
+        let referencing_tables: Vec<Name> = self.referencing(table).map(|(other, _)| other.clone()).collect();
+        for other in referencing_tables {
+            self.update_table(&other, |entry| {
+                entry
+                    .constraints
+                    .retain(|constraint| !references_table(constraint));
+            });
+        }
+    }
+
+    fn drop_schema(&mut self, schema: &str) {
+        let members: Vec<Name> = self.in_schema(schema).cloned().collect();
+        for table in members {
+            self.drop_relation(&table);
+        }
+        // `Name::new` stores the schema `public` as `None`, so normalize the name in the same way.
+        let schema = Name::new(Some(schema.to_owned()), "").schema;
+        self.types.retain(|ty, _| ty.schema != schema);
+        self.domains.retain(|domain, _| domain.schema != schema);
+    }
+}
+
+impl Table {
+    fn alter(&mut self, table_name: &str, action: &TableAction) {
+        match action {
+            TableAction::DropColumn { column, .. } => {
+                self.columns.retain(|other| other.name != *column);
+                self.constraints
+                    .retain(|constraint| !constraint.uses_column(column));
             }
-            DroppedKind::Schema => {
-                let members: Vec<Name> = self.in_schema(&name.name).cloned().collect();
-                for table in members {
-                    self.drop_object(DroppedKind::Table, &table);
+            TableAction::SetNotNull(column) => self.set_not_null(table_name, column),
+            TableAction::DropNotNull(column) => self.drop_not_null(column),
+            TableAction::SetType { column, ty, .. } => {
+                for other in self.columns.iter_mut().filter(|other| other.name == *column) {
+                    other.ty = ty.clone();
                 }
-                // `Name::new` stores the schema `public` as `None`, so normalize the name in the same way.
-                let schema = Name::new(Some(name.name.clone()), "").schema;
-                self.types.retain(|ty, _| ty.schema != schema);
-                self.domains.retain(|domain, _| domain.schema != schema);
             }
-            // Dropping a function, a publication or any other kind of object is not tracked.
+            TableAction::AlterConstraint {
+                name,
+                enforced: Some(enforced),
+            } => {
+                for constraint in self.all_constraints_mut().filter(|it| has_name(it, name)) {
+                    constraint.not_enforced = !enforced;
+                }
+            }
+            TableAction::ValidateConstraint(name) => {
+                for constraint in self.constraints.iter_mut().filter(|it| has_name(it, name)) {
+                    constraint.not_valid = false;
+                }
+            }
+            TableAction::DropConstraint { name, .. } => self.drop_constraint(name),
+            // The other subcommands, such as a change of a default or of storage options, are not tracked.
             _ => {}
         }
     }
+
+    /// Returns the constraints in the column definitions, and those of the table.
+    pub(super) fn all_constraints_mut(&mut self) -> impl Iterator<Item = &mut Constraint> {
+        let of_columns = self.columns.iter_mut().flat_map(|column| &mut column.constraints);
+        of_columns.chain(&mut self.constraints)
+    }
+
+    fn set_not_null(&mut self, table_name: &str, column: &str) {
+        self.constraints.push(Constraint {
+            name: Some(object_name(table_name, column, "not_null")),
+            kind: ConstraintKind::NotNull {
+                column: column.to_owned(),
+            },
+            not_valid: false,
+            not_enforced: false,
+            body: String::new(),
+        });
+    }
+
+    fn drop_not_null(&mut self, column: &str) {
+        let not_null = ConstraintKind::NotNull {
+            column: column.to_owned(),
+        };
+        self.constraints.retain(|constraint| constraint.kind != not_null);
+        for other in self.columns.iter_mut().filter(|other| other.name == column) {
+            other.constraints.retain(|constraint| constraint.kind != not_null);
+        }
+    }
+
+    fn drop_constraint(&mut self, name: &str) {
+        self.constraints.retain(|constraint| !has_name(constraint, name));
+        for column in &mut self.columns {
+            column
+                .constraints
+                .retain(|constraint| !has_name(constraint, name));
+        }
+    }
+}
+
+impl Index {
+    fn uses_column(&self, column: &str) -> bool {
+        let mut expressions = self.expressions.iter().chain(&self.predicate);
+        self.keys.iter().flatten().any(|key| key == column) || expressions.any(|expr| expr.mentions(column))
+    }
+}
+
+fn has_name(constraint: &Constraint, name: &str) -> bool {
+    constraint.name.as_deref() == Some(name)
 }
