@@ -14,7 +14,7 @@
 //! undo.
 
 use super::create_version::{drop_helper_objects, drop_shadow_columns, locks_with_partitions};
-use super::facts::{Facts, State, TableFacts, Version};
+use super::facts::{Facts, Reference, State, TableFacts, Version};
 use super::partitions::with_current_partitions;
 use super::reconcile::reconcile;
 use super::replacements::is_replacement;
@@ -47,40 +47,19 @@ pub fn contract(
     options: Contraction,
 ) -> Result<Vec<Step>, Vec<String>> {
     let expansion = &version.expansion;
-    // A version passes from `Expanding` (being built) through `Open` (both versions usable) and `Contracting` (some
-    // tables converted) to `Contracted`.
-    let state_allows = match options.keep {
-        Keep::New => matches!(version.state, State::Open | State::Contracting),
-        Keep::Old => matches!(version.state, State::Expanding | State::Open),
-        Keep::Tables => version.state == State::Contracted,
-    };
-    if !state_allows {
+    let Contraction { keep, unused_for_s } = options;
+    if !state_allows(version.state, keep) {
         return Err(vec![version.next_step()]);
     }
-    let Contraction { keep, unused_for_s } = options;
-    let (tables, builds) = if keep == Keep::New {
-        reconcile(version, facts, versions)?
-    } else {
-        let tables = expansion
-            .tables
-            .iter()
-            .filter(|table| keep == Keep::Tables || facts.of(table).is_some());
-        (
-            tables
-                .map(|table| with_current_partitions(table, facts))
-                .collect(),
-            Vec::new(),
-        )
+    let (tables, builds) = match keep {
+        Keep::New => reconcile(version, facts, versions)?,
+        Keep::Old | Keep::Tables => (recorded_tables(expansion, facts, keep), Vec::new()),
     };
     let mut steps = Vec::new();
     if let Some(seconds) = unused_for_s {
         // Skipping the usage check also skips the check of the triggers.
-        let errors = tables
-            .iter()
-            .filter_map(|table| Some(broken_trigger_errors(table, facts.of(table)?)));
-        let errors: Vec<String> = errors.flatten().collect();
-        if keep == Keep::New && !errors.is_empty() {
-            return Err(errors);
+        if keep == Keep::New {
+            check_triggers(&tables, facts)?;
         }
         steps.extend(watch(expansion, &tables, keep, seconds, version.state));
     }
@@ -99,14 +78,48 @@ pub fn contract(
                 .iter()
                 .map(|table| keep_old_step(version, table, facts, unused_for_s)),
         ),
-        Keep::Tables => steps.extend(tables.iter().filter(|table| !table.without_view).map(|table| {
-            let view = expansion.view(table);
-            let lock = vec![(view.clone(), "AccessExclusiveLock".to_owned())];
-            transaction(vec![format!("DROP VIEW IF EXISTS {view}")], lock, Vec::new())
-        })),
+        Keep::Tables => {
+            let with_view = tables.iter().filter(|table| !table.without_view);
+            steps.extend(with_view.map(|table| drop_view_step(expansion, table)));
+        }
     }
     steps.push(cleanup_step(expansion, keep));
     Ok(steps)
+}
+
+/// A version passes from `Expanding` through `Open` and `Contracting` to `Contracted`.
+fn state_allows(state: State, keep: Keep) -> bool {
+    match keep {
+        Keep::New => matches!(state, State::Open | State::Contracting),
+        Keep::Old => matches!(state, State::Expanding | State::Open),
+        Keep::Tables => state == State::Contracted,
+    }
+}
+
+/// Returns the expansion's tables with their current partitions. `Keep::Old` skips those that no longer exist.
+fn recorded_tables(expansion: &Expansion, facts: &Facts, keep: Keep) -> Vec<Table> {
+    expansion
+        .tables
+        .iter()
+        .filter(|table| keep == Keep::Tables || facts.of(table).is_some())
+        .map(|table| with_current_partitions(table, facts))
+        .collect()
+}
+
+fn check_triggers(tables: &[Table], facts: &Facts) -> Result<(), Vec<String>> {
+    let mut errors = Vec::new();
+    for table in tables {
+        if let Some(current) = facts.of(table) {
+            errors.extend(broken_trigger_errors(table, current));
+        }
+    }
+    if errors.is_empty() { Ok(()) } else { Err(errors) }
+}
+
+fn drop_view_step(expansion: &Expansion, table: &Table) -> Step {
+    let view = expansion.view(table);
+    let lock = vec![(view.clone(), "AccessExclusiveLock".to_owned())];
+    transaction(vec![format!("DROP VIEW IF EXISTS {view}")], lock, Vec::new())
 }
 
 /// Returns the steps that contract a widening in the same rollout that expands it. `facts` predates the expansion.
@@ -163,30 +176,23 @@ fn broken_trigger_errors(table: &Table, facts: &TableFacts) -> Vec<String> {
 /// Builds the step that removes a table's view, triggers and shadow columns, and the foreign keys that reference those.
 fn keep_old_step(version: &Version, table: &Table, facts: &Facts, unused_for_s: Option<u64>) -> Step {
     let (expansion, name) = (&version.expansion, table.sql());
+    let mut relations = Vec::new();
+    // While the version is still expanding, the view may not exist yet, so it is not locked.
+    if version.state == State::Open && !table.without_view {
+        relations.push(expansion.view(table));
+    }
+    relations.push(name.clone());
     let mut incoming = Vec::new();
     if let Some(current) = facts.of(table) {
-        incoming.extend(
-            table
-                .shadows()
-                .flat_map(|(_, shadow)| current.references_to(&shadow.name)),
-        );
-        incoming.retain(|(reference, _)| is_replacement(&reference.constraint));
+        incoming = replacement_references(table, current);
+        relations.extend(incoming.iter().map(|reference| reference.table_sql()));
+        let outgoing = current.constraints.iter().filter(|it| is_replacement(&it.name));
+        relations.extend(outgoing.filter_map(|it| it.parent.clone()));
     }
-    // While the version is still expanding, the view may not exist yet, so it is not locked.
-    let has_view = version.state == State::Open && !table.without_view;
-    let mut relations = Vec::from_iter(has_view.then(|| expansion.view(table)));
-    relations.push(name.clone());
-    relations.extend(incoming.iter().map(|(reference, _)| reference.table_sql()));
-    let outgoing = facts.of(table).into_iter().flat_map(|it| &it.constraints);
-    relations.extend(
-        outgoing
-            .filter(|it| is_replacement(&it.name))
-            .filter_map(|it| it.parent.clone()),
-    );
     let mut sql = vec![helpers::lock(expansion, &relations)];
     sql.extend(unused_for_s.map(|seconds| final_write_check(expansion, "new", seconds)));
     sql.extend(views::drop_view(expansion, table));
-    for (reference, _) in incoming {
+    for reference in incoming {
         sql.push(format!(
             "ALTER TABLE {} DROP CONSTRAINT IF EXISTS {}",
             reference.table_sql(),
@@ -202,4 +208,14 @@ fn keep_old_step(version: &Version, table: &Table, facts: &Facts, unused_for_s: 
         sql.push(drop_shadow_columns(table).replace("DROP COLUMN ", "DROP COLUMN IF EXISTS "));
     }
     transaction(sql, locks_with_partitions(relations, &[table]), Vec::new())
+}
+
+/// Returns the replacement foreign keys that reference the table's shadow columns.
+fn replacement_references<'a>(table: &Table, current: &'a TableFacts) -> Vec<&'a Reference> {
+    table
+        .shadows()
+        .flat_map(|(_, shadow)| current.references_to(&shadow.name))
+        .map(|(reference, _)| reference)
+        .filter(|reference| is_replacement(&reference.constraint))
+        .collect()
 }

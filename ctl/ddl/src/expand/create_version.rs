@@ -12,15 +12,22 @@
 //! * Create the views, and the "first" trigger, which copies the new application's writes to the old columns with the
 //!   `down` conversion.
 
+mod constraints;
+mod indexes;
+
+pub use constraints::{Addition, validate_step};
+pub use indexes::table_index_step;
+
 use super::functions::{
     self, backfill_function, conversion_sql, first_trigger_function, last_trigger_function,
 };
 use super::{
-    Expansion, Index, IndexFacts, IndexPart, NO_UNDO, SUPPRESS_TRIGGERS, Table, basic_step, helpers,
-    key_locks, literal, transaction, trial, views,
+    Expansion, NO_UNDO, SUPPRESS_TRIGGERS, Table, basic_step, helpers, key_locks, literal, transaction,
+    trial, views,
 };
 use crate::model::quote;
 use crate::plan::{Class, Step};
+use indexes::{check_indexes_valid, create_parent_indexes};
 
 /// Returns the steps that open a version.
 ///
@@ -33,34 +40,19 @@ pub fn steps(expansion: &Expansion) -> Result<Vec<Step>, serde_json::Error> {
     let changing = || tables().filter(|(_, table)| table.has_shadows());
     for (table_index, table) in changing() {
         steps.push(add_shadow_columns(expansion, table, table_index));
-        steps.extend((!table.rewrite).then(|| backfill_step(expansion, table)));
+        if !table.rewrite {
+            steps.push(backfill_step(expansion, table));
+        }
     }
     for (table_index, table) in changing() {
         steps.extend(key_locks::step(expansion, table, table_index));
-        for index in &table.indexes {
-            match table.partitioned {
-                true => steps.extend(partition_index_steps(table, index)),
-                false => steps.push(index_step(
-                    &table.sql(),
-                    &index.twin,
-                    &index.definition,
-                    &index.source,
-                    false,
-                )),
-            }
-        }
+        steps.extend(indexes::build_steps(table));
         steps.push(analyze_step(table));
         steps.push(verify_shadows_step(table));
     }
     // A foreign key needs the values and indexes of both its tables.
     for table in &expansion.tables {
-        for addition in Addition::all(expansion, table) {
-            if addition.can_wait && expansion.has_views() {
-                continue;
-            }
-            steps.push(addition.step);
-            steps.extend(addition.validated.then(|| validate_step(table, &addition.name)));
-        }
+        steps.extend(constraints::addition_steps(expansion, table));
     }
     for (table_index, table) in tables().filter(|(_, table)| !table.without_view) {
         steps.push(open_table_step(expansion, table, table_index));
@@ -136,34 +128,11 @@ fn add_shadow_columns(expansion: &Expansion, table: &Table, table_index: usize) 
     if table.partitioned {
         sql.push(check_partitions_unchanged(table));
     }
-    for (column, shadow) in table.shadows().filter(|_| !table.without_view) {
-        let (old, new) = (quote(&column.name), quote(&shadow.name));
-        let up = conversion_sql(
-            &table.name,
-            &column.name,
-            &format!("it.{old}"),
-            shadow.up.as_deref(),
-        );
-        let down = conversion_sql(
-            &table.new_name,
-            &column.new_name,
-            &format!("it.{new}"),
-            shadow.down.as_deref(),
-        );
-        // EXPLAIN checks the conversion without running it. Otherwise an invalid conversion would fail in the
-        // application's writes.
-        sql.push(format!("EXPLAIN UPDATE {name} AS it SET {new} = {up}"));
-        // Identity values need no reverse conversion, and the server rejects an UPDATE of an identity column.
-        if shadow.identity.is_none() {
-            sql.push(format!("EXPLAIN UPDATE {name} AS it SET {old} = {down}"));
-        }
+    if !table.without_view {
+        sql.extend(explain_conversions(table));
     }
-    for (column, shadow) in table.shadows().filter(|_| table.rewrite) {
-        let (old, new) = (quote(&column.name), quote(&shadow.name));
-        sql.push(format!(
-            "ALTER TABLE {name} ALTER COLUMN {new} TYPE {} USING {old}",
-            shadow.ty
-        ));
+    if table.rewrite {
+        sql.extend(fill_by_rewrite(table));
     }
     // Until the table is opened, the trigger runs the "backfill function", which converts only from old to new.
     sql.push(backfill_function(expansion, table, table_index));
@@ -184,6 +153,46 @@ fn add_shadow_columns(expansion: &Expansion, table: &Table, table_index: usize) 
     let mut undo = vec![format!("DROP TRIGGER {last_trigger} ON {name}")];
     undo.push(drop_shadow_columns(table));
     transaction(sql, exclusive_locks(table), undo)
+}
+
+/// Checks the conversions without running them. Otherwise an invalid one would fail in the application's writes.
+fn explain_conversions(table: &Table) -> Vec<String> {
+    let name = table.sql();
+    let mut sql = Vec::new();
+    for (column, shadow) in table.shadows() {
+        let (old, new) = (quote(&column.name), quote(&shadow.name));
+        let up = conversion_sql(
+            &table.name,
+            &column.name,
+            &format!("it.{old}"),
+            shadow.up.as_deref(),
+        );
+        let down = conversion_sql(
+            &table.new_name,
+            &column.new_name,
+            &format!("it.{new}"),
+            shadow.down.as_deref(),
+        );
+        sql.push(format!("EXPLAIN UPDATE {name} AS it SET {new} = {up}"));
+        // Identity values need no reverse conversion, and the server rejects an UPDATE of an identity column.
+        if shadow.identity.is_none() {
+            sql.push(format!("EXPLAIN UPDATE {name} AS it SET {old} = {down}"));
+        }
+    }
+    sql
+}
+
+fn fill_by_rewrite(table: &Table) -> Vec<String> {
+    let name = table.sql();
+    let mut sql = Vec::new();
+    for (column, shadow) in table.shadows() {
+        let (old, new) = (quote(&column.name), quote(&shadow.name));
+        sql.push(format!(
+            "ALTER TABLE {name} ALTER COLUMN {new} TYPE {} USING {old}",
+            shadow.ty
+        ));
+    }
+    sql
 }
 
 /// Returns the statements that drop the trigger functions, the usage markers (sequences that store the time of each
@@ -273,34 +282,6 @@ fn backfill_step(expansion: &Expansion, table: &Table) -> Step {
     step
 }
 
-/// Builds the step that creates the index `twin` concurrently. `if_exists` is set for a partition, which may have been
-/// dropped by the time the step runs.
-pub fn index_step(table: &str, twin: &str, definition: &str, original: &IndexFacts, if_exists: bool) -> Step {
-    let (twin, unique) = (quote(twin), original.unique);
-    let kind = if unique { "UNIQUE INDEX" } else { "INDEX" };
-    let mut step = basic_step(
-        vec![format!(
-            "CREATE {kind} CONCURRENTLY {twin} ON {table} {definition}"
-        )],
-        Class::CreateIndex {
-            table: table.to_owned(),
-            index: twin,
-            unique,
-            definition: definition.to_owned(),
-            if_exists,
-        },
-    );
-    step.settings.push(set_tablespace(original));
-    step
-}
-
-fn set_tablespace(original: &IndexFacts) -> String {
-    format!(
-        "SET default_tablespace = {}",
-        literal(original.tablespace.as_deref().unwrap_or_default())
-    )
-}
-
 /// Returns SQL that fails if the partitions have changed since planning, because an unplanned partition would lack the
 /// new indexes. Failing this early loses no work.
 fn check_partitions_unchanged(table: &Table) -> String {
@@ -320,158 +301,6 @@ fn check_partitions_unchanged(table: &Table) -> String {
             "the partitions of {} have changed since planning; run `pgctl ddl abort --undo` and expand again",
             name.replace('%', "%%")
         ))
-    ))
-}
-
-/// Returns SQL that creates the empty, invalid parent indexes of a partitioned table.
-///
-/// PostgreSQL cannot build a partitioned index CONCURRENTLY. Each partition's index is therefore built separately and
-/// attached, and the parent becomes valid with the last one. The parent is created first so that partitions added in
-/// the meantime get their index automatically.
-fn create_parent_indexes(table: &Table, index: &Index) -> Vec<String> {
-    let kind = if index.unique { "UNIQUE INDEX" } else { "INDEX" };
-    let create_empty_index = |twin: &str, on: &str, definition: &str| {
-        format!("CREATE {kind} {} ON ONLY {on} {definition}", quote(twin))
-    };
-    let mut sql = vec![
-        set_tablespace(&index.source),
-        create_empty_index(&index.twin, &table.sql(), &index.definition),
-    ];
-    // A partition that is itself partitioned also gets an empty index, attached to its parent's index (`above`).
-    for part in index.parts.iter().filter(|part| !part.leaf) {
-        sql.push(set_tablespace(&part.source));
-        sql.push(create_empty_index(&part.twin_name, &part.table, &part.definition));
-        sql.push(format!(
-            "ALTER INDEX {} ATTACH PARTITION {}",
-            part.above, part.twin
-        ));
-    }
-    sql
-}
-
-/// Returns one step per leaf partition that builds its index concurrently, and a final step that attaches those indexes
-/// to their parent indexes (`above`).
-fn partition_index_steps(table: &Table, index: &Index) -> Vec<Step> {
-    // `parts` has one entry per partition, and a leaf stores rows. Each build passes `true` for `if_exists`, because
-    // the partition may have been dropped by then.
-    let leaves: Vec<&IndexPart> = index.parts.iter().filter(|part| part.leaf).collect();
-    let mut steps: Vec<Step> = leaves
-        .iter()
-        .map(|part| index_step(&part.table, &part.twin_name, &part.definition, &part.source, true))
-        .collect();
-    if leaves.is_empty() {
-        return steps;
-    }
-    // Attaching locks each new index exclusively, which conflicts with queries because they lock all indexes of a
-    // partition.
-    let locks = leaves
-        .iter()
-        .map(|part| (part.twin.clone(), "AccessExclusiveLock".to_owned()));
-    let pairs: Vec<String> = leaves
-        .iter()
-        .map(|part| format!("[{}, {}]", literal(&part.above), literal(&part.twin)))
-        .collect();
-    // Skip partitions that have been dropped or detached in the meantime.
-    let attach_sql = pg_quote::do_block(&format!(
-        "DECLARE it text[]; BEGIN FOREACH it SLICE 1 IN ARRAY ARRAY[{}] LOOP \
-         IF EXISTS (SELECT FROM pg_catalog.pg_index i JOIN pg_catalog.pg_inherits p ON p.inhrelid = i.indrelid \
-         WHERE i.indexrelid = pg_catalog.to_regclass(it[2])) THEN \
-         EXECUTE pg_catalog.format('ALTER INDEX %s ATTACH PARTITION %s', it[1], it[2]); END IF; END LOOP; END",
-        pairs.join(", ")
-    ));
-    // Dropping the parent index also drops the attached indexes.
-    let undo = format!(
-        "DROP INDEX IF EXISTS {}.{}",
-        quote(&table.schema),
-        quote(&index.twin)
-    );
-    steps.push(transaction(vec![attach_sql], locks.collect(), vec![undo]));
-    steps
-}
-
-/// Returns SQL that fails if a new partitioned index is invalid because a partition lacks its index.
-fn check_indexes_valid(table: &Table) -> Option<String> {
-    let twins: Vec<String> = table
-        .indexes
-        .iter()
-        .filter(|_| table.partitioned)
-        .map(|index| literal(&format!("{}.{}", quote(&table.schema), quote(&index.twin))))
-        .collect();
-    (!twins.is_empty()).then(|| {
-        pg_quote::do_block(&format!(
-            "DECLARE it text; BEGIN FOREACH it IN ARRAY ARRAY[{}] LOOP IF NOT EXISTS (SELECT FROM pg_catalog.pg_index \
-             WHERE indexrelid = pg_catalog.to_regclass(it) AND indisvalid) THEN RAISE EXCEPTION 'the new index % is not valid; create the missing partition index that `pgctl ddl janitor` reports, then run `pgctl ddl resume`', it; END IF; END LOOP; \
-             END",
-            twins.join(", ")
-        ))
-    })
-}
-
-/// A constraint on the shadow columns, and the step that adds it as NOT VALID.
-pub struct Addition {
-    pub name: String,
-    pub step: Step,
-    /// Whether the constraint must be validated afterward.
-    pub validated: bool,
-    /// Whether the constraint is left to the contraction. If a migration dropped the original in the meantime, its
-    /// replacement would keep rejecting or even deleting rows.
-    can_wait: bool,
-}
-
-impl Addition {
-    /// Returns the table's replacement constraints, including the CHECK constraints that stand in for NOT NULL.
-    pub fn all(expansion: &Expansion, table: &Table) -> Vec<Addition> {
-        let not_null = table.shadows().filter_map(|(_, shadow)| {
-            let definition = format!("CHECK ({} IS NOT NULL)", quote(&shadow.name));
-            Some(Addition::new(table, shadow.not_null.as_ref()?, &definition, true))
-        });
-        let twins = table.constraints.iter().map(|constraint| {
-            let mut addition = Addition::new(
-                table,
-                &constraint.twin,
-                &constraint.definition,
-                constraint.validated,
-            );
-            // Ordering a foreign key's triggers needs exclusive locks on both tables.
-            if let Some(parent) = &constraint.parent {
-                addition.can_wait |= [" CASCADE", " SET "]
-                    .iter()
-                    .any(|action| constraint.definition.contains(action));
-                let (step, both) = (&mut addition.step, [table.sql(), parent.clone()]);
-                step.sql.insert(0, helpers::lock(expansion, &both));
-                step.sql
-                    .push(helpers::fire_after_original(expansion, table, constraint));
-                step.undo.insert(0, helpers::lock(expansion, &both));
-                step.locks = both.map(|name| (name, "AccessExclusiveLock".to_owned())).to_vec();
-            }
-            addition
-        });
-        not_null.chain(twins).collect()
-    }
-
-    fn new(table: &Table, name: &str, definition: &str, validated: bool) -> Addition {
-        let (on, constraint) = (table.sql(), quote(name));
-        let step = transaction(
-            vec![format!(
-                "ALTER TABLE {on} ADD CONSTRAINT {constraint} {definition} NOT VALID"
-            )],
-            exclusive_locks(table),
-            vec![format!("ALTER TABLE {on} DROP CONSTRAINT {constraint}")],
-        );
-        Addition {
-            name: name.to_owned(),
-            step,
-            validated,
-            can_wait: table.only_widens_integers(),
-        }
-    }
-}
-
-pub fn validate_step(table: &Table, constraint: &str) -> Step {
-    non_blocking_step(format!(
-        "ALTER TABLE {} VALIDATE CONSTRAINT {}",
-        table.sql(),
-        quote(constraint)
     ))
 }
 

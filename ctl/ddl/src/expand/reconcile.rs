@@ -1,7 +1,7 @@
 //! Updates a recorded expansion with the migrations that were applied since. The result of the contraction must be the
 //! same as if those migrations had followed a plain `ALTER TABLE`.
 
-use super::create_version::{Addition, index_step, validate_step};
+use super::create_version::{Addition, table_index_step, validate_step};
 use super::facts::{ColumnFacts, Facts, State, TableFacts, Version};
 use super::partitions::{local_dependents, with_current_partitions};
 use super::replacements::{self, is_replacement};
@@ -34,24 +34,10 @@ pub fn reconcile(
             if let Some(position) = position.filter(|_| index.unique) {
                 steps.extend(key_locks::step(expansion, table, position));
             }
-            steps.push(index_step(
-                &table.sql(),
-                &index.twin,
-                &index.definition,
-                &index.source,
-                false,
-            ));
+            steps.push(table_index_step(table, index));
         }
         constraint_steps.extend(reuse_constraints(expansion, table, recorded, current));
-        for partition in facts.partitions_of(&table.schema, &table.name) {
-            let is_replaced = |name: &str| table.shadows().any(|(column, _)| column.name == name);
-            let dependents = local_dependents(partition, current, is_replaced);
-            errors.extend(
-                dependents
-                    .iter()
-                    .map(|(object, _)| dependent_error(partition, object)),
-            );
-        }
+        errors.extend(partition_errors(table, current, facts));
         *table = with_current_partitions(table, facts);
     }
     errors.extend(referenced_index_errors(&tables, facts));
@@ -61,6 +47,17 @@ pub fn reconcile(
     } else {
         Err(errors)
     }
+}
+
+fn partition_errors(table: &Table, current: &TableFacts, facts: &Facts) -> Vec<String> {
+    let is_replaced = |name: &str| table.shadows().any(|(column, _)| column.name == name);
+    let mut errors = Vec::new();
+    for partition in facts.partitions_of(&table.schema, &table.name) {
+        for dependent in local_dependents(partition, current, is_replaced) {
+            errors.push(dependent_error(partition, &dependent.object));
+        }
+    }
+    errors
 }
 
 fn dependent_error(table: &TableFacts, object: &str) -> String {
@@ -131,8 +128,10 @@ enum Conflict {
     Type(String),
     #[error("its default is not {}", .0.as_deref().unwrap_or("NULL"))]
     Default(Option<String>),
-    #[error("it is {}", if *.0 { "nullable, unlike the new column" } else { "NOT NULL, unlike the new column" })]
-    NotNull(bool),
+    #[error("it is nullable, unlike the new column")]
+    Nullable,
+    #[error("it is NOT NULL, unlike the new column")]
+    NotNull,
 }
 
 fn update_shadow(shadow: &mut Shadow, now: &ColumnFacts, schema: &str) -> Result<(), Conflict> {
@@ -152,14 +151,7 @@ fn update_shadow(shadow: &mut Shadow, now: &ColumnFacts, schema: &str) -> Result
         return Err(Conflict::Type(shadow.old_ty.clone()));
     }
     let Some(original) = &shadow.original else {
-        // Earlier releases did not record whether a difference between the two columns was requested.
-        if now.altered && now.default != shadow.default {
-            return Err(Conflict::Default(shadow.default.clone()));
-        }
-        if now.altered && now.not_null != shadow.not_null.is_some() {
-            return Err(Conflict::NotNull(shadow.not_null.is_some()));
-        }
-        return Ok(());
+        return check_without_original(shadow, now);
     };
     if now.default != original.default {
         // The default could be meant in the old or in the new unit.
@@ -172,6 +164,21 @@ fn update_shadow(shadow: &mut Shadow, now: &ColumnFacts, schema: &str) -> Result
         shadow.not_null = now.not_null.then(|| not_null_check_name(&shadow.name));
     }
     Ok(())
+}
+
+/// Earlier releases did not record whether a difference between the two columns was requested.
+fn check_without_original(shadow: &Shadow, now: &ColumnFacts) -> Result<(), Conflict> {
+    if !now.altered {
+        return Ok(());
+    }
+    if now.default != shadow.default {
+        return Err(Conflict::Default(shadow.default.clone()));
+    }
+    match &shadow.not_null {
+        Some(_) if !now.not_null => Err(Conflict::Nullable),
+        None if now.not_null => Err(Conflict::NotNull),
+        _ => Ok(()),
+    }
 }
 
 /// Assigns the existing replacements that still match. Returns the positions of the indexes that have none.

@@ -11,6 +11,8 @@
 //! `TableValidator` builds this plan for one table. It continues after an error, so that all errors are reported
 //! together.
 
+mod triggers;
+
 use super::change::{Change, ColumnChange, TableChange};
 use super::facts::{ColumnFacts, Facts, State, TableFacts, Version};
 use super::rename_columns::rename_columns;
@@ -92,6 +94,19 @@ pub fn validate_change(
     if !errors.is_empty() {
         return Err(errors);
     }
+    notes.extend(general_notes(&change, &tables));
+    Ok(ValidatedExpansion {
+        expansion: Expansion {
+            version: version.to_owned(),
+            server_version: facts.server_version,
+            tables,
+        },
+        notes,
+    })
+}
+
+fn general_notes(change: &Change, tables: &[Table]) -> Vec<String> {
+    let mut notes = Vec::new();
     if tables.iter().any(Table::has_shadows) {
         notes.push("contraction moves each changed column to the end of its table, so INSERT and COPY must name their columns".to_owned());
     }
@@ -108,14 +123,7 @@ pub fn validate_change(
                 .to_owned(),
         );
     }
-    Ok(ValidatedExpansion {
-        expansion: Expansion {
-            version: version.to_owned(),
-            server_version: facts.server_version,
-            tables,
-        },
-        notes,
-    })
+    notes
 }
 
 fn version_name_errors(version: &str, facts: &Facts) -> Vec<String> {
@@ -166,44 +174,13 @@ impl TableValidator<'_> {
     fn table(&mut self, requested: &TableChange) -> Table {
         let table_facts = self.table;
         let changes_types = requested.columns.values().any(|column| column.ty.is_some());
-        self.check_table(changes_types);
-        // Describe every column, with a shadow column for each one whose type changes.
-        let mut columns = Vec::new();
-        let mut taken: Vec<String> = table_facts
-            .columns
-            .iter()
-            .map(|column| column.name.clone())
-            .collect();
-        for column in &table_facts.columns {
-            let change = requested.columns.get(&column.name).cloned().unwrap_or_default();
-            let shadow = change
-                .ty
-                .is_some()
-                .then(|| self.shadow(column, &change, &mut taken));
-            columns.push(Column {
-                name: column.name.clone(),
-                new_name: change.rename.clone().unwrap_or_else(|| column.name.clone()),
-                grants: column.grants.clone(),
-                shadow,
-            });
+        self.check_table();
+        if changes_types {
+            self.check_backfill();
+            self.check_publications();
         }
-        for name in requested.columns.keys() {
-            if table_facts.column(name).is_none() {
-                self.reject(format!("column {name} does not exist"));
-            }
-        }
-        // A new name must differ from both the old and the new names of all other columns.
-        for (at, column) in columns.iter().enumerate() {
-            let taken = |other: &Column| other.new_name == column.new_name || other.name == column.new_name;
-            if column.new_name != column.name
-                && columns
-                    .iter()
-                    .enumerate()
-                    .any(|(other, it)| other != at && taken(it))
-            {
-                self.reject(format!("two columns would be named {}", column.new_name));
-            }
-        }
+        let columns = self.columns(requested);
+        self.check_column_names(requested, &columns);
         let mut table = Table {
             schema: table_facts.schema.clone(),
             name: table_facts.name.clone(),
@@ -224,35 +201,67 @@ impl TableValidator<'_> {
             table.grants.clear();
         }
         if changes_types {
-            table.suppress_triggers = self.check_triggers(&table);
-            if self.facts.tree_of(&table).any(|it| !it.triggers.is_empty()) {
-                let key = table_facts.indexes.iter().find(|index| index.primary);
-                table.watched_key = key.map(|key| key.column_names.clone()).unwrap_or_default();
-            }
+            self.check_whole_row_triggers(&table);
+            table.suppress_triggers = self.backfill_runs_as_replica(&table);
+            table.watched_key = self.watched_key(&table);
             self.notes.push(format!(
                 "{}: the old application's prepared statements with SELECT * or RETURNING * fail once with \"cached plan must \
                  not change result type\", as after any ADD COLUMN",
                 self.name
             ));
         }
-        // Warn about trigger functions that mention a renamed column.
-        for column in table
+        self.note_renamed_columns_in_triggers(&table);
+        table
+    }
+
+    /// Describes every column, with a shadow column for each one whose type changes.
+    fn columns(&mut self, requested: &TableChange) -> Vec<Column> {
+        let table_facts = self.table;
+        let mut taken: Vec<String> = table_facts
             .columns
             .iter()
-            .filter(|column| column.name != column.new_name)
-        {
-            for trigger in table_facts
-                .triggers
-                .iter()
-                .filter(|trigger| trigger.mentions(&column.name))
-            {
-                self.notes.push(format!(
-                    "{}: the function of trigger {} seems to use column {}, which will not exist after the version is contracted",
-                    self.name, trigger.name, column.name
-                ));
+            .map(|column| column.name.clone())
+            .collect();
+        let mut columns = Vec::new();
+        for column in &table_facts.columns {
+            let change = requested.columns.get(&column.name).cloned().unwrap_or_default();
+            let shadow = change
+                .ty
+                .is_some()
+                .then(|| self.shadow(column, &change, &mut taken));
+            columns.push(Column {
+                name: column.name.clone(),
+                new_name: change.rename.clone().unwrap_or_else(|| column.name.clone()),
+                grants: column.grants.clone(),
+                shadow,
+            });
+        }
+        columns
+    }
+
+    fn check_column_names(&mut self, requested: &TableChange, columns: &[Column]) {
+        for name in requested.columns.keys() {
+            if self.table.column(name).is_none() {
+                self.reject(format!("column {name} does not exist"));
             }
         }
-        table
+        // A new name must differ from both the old and the new names of all other columns.
+        for renamed in columns.iter().filter(|column| column.new_name != column.name) {
+            let new_name = &renamed.new_name;
+            let mut others = columns.iter().filter(|other| other.name != renamed.name);
+            if others.any(|other| other.new_name == *new_name || other.name == *new_name) {
+                self.reject(format!("two columns would be named {new_name}"));
+            }
+        }
+    }
+
+    /// Returns the columns of the primary key, if the table or one of its partitions has triggers.
+    fn watched_key(&self, table: &Table) -> Vec<String> {
+        let has_triggers = self.facts.tree_of(table).any(|it| !it.triggers.is_empty());
+        match self.table.indexes.iter().find(|index| index.primary) {
+            Some(key) if has_triggers => key.column_names.clone(),
+            _ => Vec::new(),
+        }
     }
 
     /// Returns whether some role may select from a column, but not from the whole table.
@@ -269,8 +278,8 @@ impl TableValidator<'_> {
         self.without_view && self.table.bytes.is_some_and(|bytes| bytes <= REWRITE_BYTES_MAX)
     }
 
-    /// Rejects tables that cannot have two versions. `changes_types` is whether a column's type changes.
-    fn check_table(&mut self, changes_types: bool) {
+    /// Rejects tables that cannot have two versions.
+    fn check_table(&mut self) {
         let table_facts = self.table;
         // In `pg_class.relkind`, `r` is an ordinary table and `p` is a partitioned one.
         if !matches!(table_facts.kind.as_str(), "r" | "p") {
@@ -307,16 +316,20 @@ impl TableValidator<'_> {
         } else if table_facts.related && !table_facts.partitioned() {
             self.reject("the table uses inheritance; expand supports only standalone and partitioned tables");
         }
-        // The remaining checks concern only shadow columns and their backfill.
-        if !changes_types {
-            return;
-        }
+    }
+
+    fn check_backfill(&mut self) {
+        let table_facts = self.table;
         if !table_facts.keyed && !self.may_rewrite() {
             self.reject("the table has no primary key, which the backfill requires; add one");
         }
         if table_facts.forced_row_security {
             self.reject("forced row security would hide rows from the backfill; use a plain ALTER TABLE, or NO FORCE ROW LEVEL SECURITY if no application connects as the table's owner");
         }
+    }
+
+    fn check_publications(&mut self) {
+        let table_facts = self.table;
         let partitions = self.facts.partitions_of(&table_facts.schema, &table_facts.name);
         let publications: BTreeSet<&str> = std::iter::once(table_facts)
             .chain(partitions)
@@ -348,45 +361,9 @@ impl TableValidator<'_> {
         }
         self.check_time_zone(column, change);
         let identity = self.identity(column, change);
-        // Choose the shadow column's default: the identity's sequence, else what the change specifies (which may be no
-        // default), else the old default. The old default cannot be reused if the values are converted.
-        let default = match (&change.default, &column.default) {
-            // The new application draws values from the same sequence.
-            _ if identity.is_some() => column
-                .sequence
-                .as_ref()
-                .map(|sequence| format!("pg_catalog.nextval({}::pg_catalog.regclass)", literal(sequence))),
-            (Some(given), _) => given.clone(),
-            (None, Some(_)) if change.up.is_some() => {
-                self.reject(format!(
-                    "column {name} has a default, and its values are converted; specify the new default with ALTER COLUMN {name} SET DEFAULT ..."
-                ));
-                None
-            }
-            (None, old) => old.clone(),
-        };
-        // A NULL that one version allows must have a valid counterpart in the other.
+        let default = self.shadow_default(column, change);
         let not_null = change.not_null.unwrap_or(column.not_null);
-        if column.default.is_some() && !not_null && !self.without_view && !self.overrides.null_becomes_default
-        {
-            self.reject(format!(
-                "column {name} is nullable and has a default, so an explicit NULL inserted by the new application is treated \
-                 as omitted and becomes the default; use --null-becomes-default if no application inserts NULL, or drop the \
-                 default first"
-            ));
-        }
-        if !column.not_null && not_null && change.up.is_none() {
-            self.reject(format!(
-                "column {name} is nullable only in the old version; specify a replacement for NULL with USING coalesce({name}, \
-                 ...)"
-            ));
-        }
-        if column.not_null && !not_null && change.down.is_none() {
-            self.reject(format!(
-                "column {name} is nullable only in the new version; specify a replacement for NULL with -- pgctl:down {name} = \
-                 coalesce({name}, ...)"
-            ));
-        }
+        self.check_nulls(column, change);
         self.check_conversions(name, change);
         let shadow = replacement_name(name, used_names);
         Shadow {
@@ -410,6 +387,54 @@ impl TableValidator<'_> {
             comment: column.comment.clone(),
             // The default statistics target is -1, or NULL from PostgreSQL 17 on.
             statistics: column.statistics.filter(|target| *target >= 0),
+        }
+    }
+
+    fn shadow_default(&mut self, column: &ColumnFacts, change: &ColumnChange) -> Option<String> {
+        if !column.identity.is_empty() {
+            // The new application draws values from the same sequence.
+            let sequence = column.sequence.as_ref()?;
+            return Some(format!(
+                "pg_catalog.nextval({}::pg_catalog.regclass)",
+                literal(sequence)
+            ));
+        }
+        if let Some(requested) = &change.default {
+            return requested.clone();
+        }
+        if column.default.is_some() && change.up.is_some() {
+            let name = &column.name;
+            self.reject(format!(
+                "column {name} has a default, and its values are converted; specify the new default with ALTER COLUMN {name} SET DEFAULT ..."
+            ));
+            return None;
+        }
+        column.default.clone()
+    }
+
+    /// A NULL that one version allows must have a valid counterpart in the other.
+    fn check_nulls(&mut self, column: &ColumnFacts, change: &ColumnChange) {
+        let name = &column.name;
+        let not_null = change.not_null.unwrap_or(column.not_null);
+        if column.default.is_some() && !not_null && !self.without_view && !self.overrides.null_becomes_default
+        {
+            self.reject(format!(
+                "column {name} is nullable and has a default, so an explicit NULL inserted by the new application is treated \
+                 as omitted and becomes the default; use --null-becomes-default if no application inserts NULL, or drop the \
+                 default first"
+            ));
+        }
+        if !column.not_null && not_null && change.up.is_none() {
+            self.reject(format!(
+                "column {name} is nullable only in the old version; specify a replacement for NULL with USING coalesce({name}, \
+                 ...)"
+            ));
+        }
+        if column.not_null && !not_null && change.down.is_none() {
+            self.reject(format!(
+                "column {name} is nullable only in the new version; specify a replacement for NULL with -- pgctl:down {name} = \
+                 coalesce({name}, ...)"
+            ));
         }
     }
 
@@ -455,49 +480,6 @@ impl TableValidator<'_> {
                 ));
             }
         }
-    }
-
-    /// Returns whether the backfill must run as a replica to fire none of the user's triggers and rules. Rejects the
-    /// table if some would fire either way.
-    fn check_triggers(&mut self, table: &Table) -> bool {
-        let (facts, root) = (self.facts, self.table);
-        let mut fired: Vec<_> = root
-            .update_rules
-            .iter()
-            .map(|(name, mode)| ("rule", name, mode.as_str()))
-            .collect();
-        for trigger in facts.tree_of(table).flat_map(|it| &it.triggers) {
-            if trigger.at_any_update {
-                fired.push(("trigger", &trigger.name, trigger.enabled.as_str()));
-            }
-            if trigger.expands_row() && !trigger.inherited {
-                self.reject(format!(
-                    "the function of trigger {} uses NEW.* or OLD.* as a column list, which an added column breaks; name the columns",
-                    trigger.name
-                ));
-            }
-            if trigger.passes_row() && !trigger.inherited {
-                self.notes.push(format!(
-                    "{}: the function of trigger {} seems to use whole rows, which include the shadow columns ({PREFIX}...) until contraction",
-                    self.name, trigger.name
-                ));
-            }
-        }
-        fired.sort_unstable();
-        fired.dedup();
-        let has_mode = |wanted: &str| fired.iter().any(|(_, _, mode)| *mode == wanted);
-        let as_replica = has_mode("O") || !has_mode("R");
-        for (kind, name, mode) in &fired {
-            let mode = match *mode {
-                "A" => "ALWAYS",
-                "R" if as_replica => "REPLICA",
-                _ => continue,
-            };
-            self.reject(format!(
-                "{kind} {name} is ENABLE {mode}, so the backfill would fire it; make it an ordinary {kind} or disable it until the expansion ends"
-            ));
-        }
-        as_replica
     }
 }
 
