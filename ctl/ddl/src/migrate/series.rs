@@ -77,6 +77,19 @@ pub(super) fn number(version: &str) -> Option<i64> {
     version.parse().ok()
 }
 
+fn is_named_by(Migration { version, file, .. }: &Migration, word: &str) -> bool {
+    let directory = file.name.split('/').next().unwrap_or_default();
+    let digits = file
+        .name
+        .split(|c: char| !c.is_ascii_digit())
+        .next()
+        .unwrap_or_default();
+    let is_same_number = number(word).is_some_and(|wanted| number(digits) == Some(wanted));
+    let is_same_flyway_version = Version::parse(word.strip_prefix('V').unwrap_or(word))
+        .is_some_and(|wanted| Version::of_file(&file.name) == Some(wanted));
+    word == version || word == file.name || word == directory || is_same_number || is_same_flyway_version
+}
+
 impl Series {
     /// Without a `table`, only the history records the files. `schema` is the one that the files change, unless that is
     /// the rollout role's default.
@@ -93,8 +106,10 @@ impl Series {
         let name = table.map_or(Tool::None.name(), |table| &table.name).to_owned();
         let key = History::series_name(&name, schema);
         let mut migrations = directory.migrations.clone();
-        for migration in migrations.iter_mut().filter(|_| tool == Tool::None) {
-            migration.version.clone_from(&migration.file.name);
+        if tool == Tool::None {
+            for migration in &mut migrations {
+                migration.version.clone_from(&migration.file.name);
+            }
         }
         let entries = history.files.iter().filter(|entry| entry.series == key);
         Ok(Series {
@@ -176,6 +191,34 @@ impl Series {
     /// Returns the state of each migration, in order, followed by the recorded versions that have no file.
     #[must_use]
     pub fn statuses(&self) -> Vec<Status> {
+        let absent = self.absent_statuses();
+        let last_run = self
+            .migrations
+            .iter()
+            .rposition(|migration| self.progress(&migration.version) != State::Pending);
+        let overtaking_version = self.highest_overtaking_version(&absent);
+        let mut statuses = Vec::new();
+        for (at, migration) in self.migrations.iter().enumerate() {
+            let is_overtaken = last_run.is_some_and(|last_run| at < last_run)
+                || number(&migration.version).is_some_and(|version| Some(version) < overtaking_version);
+            let state = match self.progress(&migration.version) {
+                State::Applied => self.compare_checksum(migration),
+                State::Pending if self.has_run_before(migration, &absent) => State::Repeated,
+                State::Pending if is_overtaken => State::OutOfOrder,
+                state => state,
+            };
+            statuses.push(Status {
+                version: migration.version.clone(),
+                file: Some(migration.file.name.clone()),
+                state,
+            });
+        }
+        statuses.extend(absent);
+        statuses
+    }
+
+    /// Returns the states of the recorded versions that have no file.
+    fn absent_statuses(&self) -> Vec<Status> {
         let present: BTreeSet<&String> = self
             .migrations
             .iter()
@@ -186,38 +229,20 @@ impl Series {
             .keys()
             .chain(self.entries().map(|entry| &entry.version))
             .collect();
-        let absent: Vec<Status> = recorded
+        recorded
             .difference(&present)
             .filter_map(|version| self.absent_status(version))
-            .collect();
-        let last_run = self
-            .migrations
-            .iter()
-            .rposition(|migration| self.progress(&migration.version) != State::Pending);
+            .collect()
+    }
+
+    /// Returns the version below which a pending file is out of order, regardless of its position in the directory.
+    fn highest_overtaking_version(&self, absent: &[Status]) -> Option<i64> {
+        let mut versions = Vec::from_iter(absent.iter().map(|status| &status.version));
         // Drizzle skips a file whose time precedes that of any applied one.
-        let applied = self.rows.keys().filter(|_| self.tool == Tool::Drizzle);
-        let highest = absent
-            .iter()
-            .map(|status| &status.version)
-            .chain(applied)
-            .filter_map(|it| number(it))
-            .max();
-        let files = self.migrations.iter().enumerate().map(|(at, migration)| Status {
-            version: migration.version.clone(),
-            file: Some(migration.file.name.clone()),
-            state: match self.progress(&migration.version) {
-                State::Applied => self.compare_checksum(migration),
-                State::Pending if self.has_run_before(migration, &absent) => State::Repeated,
-                State::Pending
-                    if Some(at) < last_run
-                        || number(&migration.version).is_some_and(|it| Some(it) < highest) =>
-                {
-                    State::OutOfOrder
-                }
-                state => state,
-            },
-        });
-        files.chain(absent.iter().cloned()).collect()
+        if self.tool == Tool::Drizzle {
+            versions.extend(self.rows.keys());
+        }
+        versions.into_iter().filter_map(|version| number(version)).max()
     }
 
     /// Returns the migrations whose state satisfies `wanted`, in order.
@@ -230,23 +255,11 @@ impl Series {
     /// Returns the position of the only migration with this file name, directory name, version or number.
     #[must_use]
     pub fn position(&self, word: &str) -> Option<usize> {
-        let mut matches =
-            self.migrations
-                .iter()
-                .enumerate()
-                .filter(|(_, Migration { version, file, .. })| {
-                    let digits = file.name.split(|c: char| !c.is_ascii_digit()).next();
-                    let flyway = Version::of_file(&file.name);
-                    [
-                        version.as_str(),
-                        &file.name,
-                        file.name.split('/').next().unwrap_or_default(),
-                    ]
-                    .contains(&word)
-                        || number(word).is_some() && digits.and_then(number) == number(word)
-                        || flyway.is_some()
-                            && flyway == Version::parse(word.strip_prefix('V').unwrap_or(word))
-                });
+        let mut matches = self
+            .migrations
+            .iter()
+            .enumerate()
+            .filter(|(_, migration)| is_named_by(migration, word));
         let (at, _) = matches.next()?;
         matches.next().is_none().then_some(at)
     }
@@ -266,25 +279,28 @@ impl Series {
             (Some(_), _) => State::Applied,
             (None, Some(entry)) if !entry.complete => State::Dirty,
             (None, Some(_)) if self.tool == Tool::None => State::Applied,
-            (None, entry) if self.is_implied(version, entry.is_some()) => State::Applied,
+            (None, _) if self.is_implied(version) => State::Applied,
             (None, _) => State::Pending,
+        }
+    }
+
+    /// Returns whether a version without a row of its own counts as applied.
+    fn is_implied(&self, version: &str) -> bool {
+        match self.tool {
+            Tool::Flyway => self.is_below_baseline(version),
+            Tool::GolangMigrate => self.is_implied_by_highest(version),
+            _ => false,
         }
     }
 
     /// golang-migrate stores only the highest version, which implies the lower ones. The exception is a gap in the
     /// history: that file did not exist when pgctl recorded a later one.
-    fn is_implied(&self, version: &str, is_recorded: bool) -> bool {
-        if self.tool == Tool::Flyway {
-            return self.is_below_baseline(version);
-        }
-        let (version, highest) = (
-            number(version),
-            self.rows.keys().next().and_then(|highest| number(highest)),
-        );
-        let is_later = |entry: &Entry| version < number(&entry.version) && number(&entry.version) <= highest;
-        self.tool == Tool::GolangMigrate
-            && version < highest
-            && (is_recorded || !self.entries().any(is_later))
+    fn is_implied_by_highest(&self, version: &str) -> bool {
+        let own = number(version);
+        let highest = self.rows.keys().next().and_then(|highest| number(highest));
+        let is_later = |entry: &Entry| own < number(&entry.version) && number(&entry.version) <= highest;
+        let is_gap = self.entry(version).is_none() && self.entries().any(is_later);
+        own < highest && !is_gap
     }
 
     pub(super) fn is_below_baseline(&self, version: &str) -> bool {
@@ -312,13 +328,16 @@ impl Series {
     fn compare_checksum(&self, Migration { version, file, .. }: &Migration) -> State {
         let by_tool = self.rows.get(version).and_then(|row| row.checksum.as_ref());
         let entry = self.entry(version).filter(|entry| entry.complete);
-        match (
-            by_tool.map(|checksum| Some(checksum) == file.tool_checksum.as_ref()),
-            entry.map(|entry| entry.checksum == file.checksum),
-        ) {
-            (Some(false), _) | (None, Some(false)) => State::Edited,
-            (_, Some(true)) => State::Applied,
-            _ => State::Unrecorded,
+        let is_edited = match by_tool {
+            Some(checksum) => Some(checksum) != file.tool_checksum.as_ref(),
+            None => entry.is_some_and(|entry| entry.checksum != file.checksum),
+        };
+        if is_edited {
+            State::Edited
+        } else if entry.is_some_and(|entry| entry.checksum == file.checksum) {
+            State::Applied
+        } else {
+            State::Unrecorded
         }
     }
 

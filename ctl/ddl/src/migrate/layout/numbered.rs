@@ -4,58 +4,83 @@ use super::{Directory, Objection, Tree, is_numbered, is_sql};
 use crate::migrate::{Error, Tool};
 use crate::text::{UpSection, Wrapping, blank, lines, split};
 
+/// The first line of a sqlx file that runs without a transaction.
+const NO_TRANSACTION: &str = "-- no-transaction";
+
 /// The comments that start the up and the down section.
-fn markers(tool: Tool) -> Option<(&'static str, &'static str)> {
+struct Markers {
+    up: &'static str,
+    down: &'static str,
+}
+
+fn markers(tool: Tool) -> Option<Markers> {
     match tool {
-        Tool::Goose => Some(("+goose Up", "+goose Down")),
-        Tool::Dbmate => Some(("migrate:up", "migrate:down")),
+        Tool::Goose => Some(Markers {
+            up: "+goose Up",
+            down: "+goose Down",
+        }),
+        Tool::Dbmate => Some(Markers {
+            up: "migrate:up",
+            down: "migrate:down",
+        }),
         _ => None,
     }
 }
 
 pub(super) fn detect(tree: &Tree, is_in_use: impl Fn(Tool) -> bool) -> Result<Option<Tool>, Error> {
-    let any_file = |tool: Tool, test: &dyn Fn(&str) -> bool| {
-        let mut accepted = tree.paths().filter(|path| version(tool, path).is_some());
-        accepted.any(|path| test(&tree.text(path).unwrap_or_default()))
-    };
-    let fits = |tool| {
-        any_file(tool, &|text| {
-            markers(tool).is_none_or(|(up, _)| marker_lines(text, up).next().is_some())
-        })
-    };
-    let unique = |[first, second]: [Tool; 2], test: &dyn Fn(Tool) -> bool| match (test(first), test(second)) {
-        (true, true) => Err(Error::AmbiguousTool(first, second)),
-        (true, false) => Ok(Some(first)),
-        (false, found) => Ok(found.then_some(second)),
-    };
-    if let Some(marked) = unique([Tool::Goose, Tool::Dbmate], &fits)? {
+    if let Some(marked) = only_match([Tool::Goose, Tool::Dbmate], |tool| fits(tree, tool))? {
         return Ok(Some(marked));
     }
-    let used = unique([Tool::GolangMigrate, Tool::Sqlx], &|tool| {
-        fits(tool) && is_in_use(tool)
-    })?;
-    let sqlx = any_file(Tool::Sqlx, &|text| text.starts_with("-- no-transaction")).then_some(Tool::Sqlx);
-    Ok(used
-        .or(sqlx)
-        .or(fits(Tool::GolangMigrate).then_some(Tool::GolangMigrate)))
+    let fits_and_is_in_use = |tool| fits(tree, tool) && is_in_use(tool);
+    if let Some(used) = only_match([Tool::GolangMigrate, Tool::Sqlx], fits_and_is_in_use)? {
+        return Ok(Some(used));
+    }
+    if any_migration(tree, Tool::Sqlx, |text| text.starts_with(NO_TRANSACTION)) {
+        return Ok(Some(Tool::Sqlx));
+    }
+    Ok(fits(tree, Tool::GolangMigrate).then_some(Tool::GolangMigrate))
+}
+
+fn only_match([first, second]: [Tool; 2], test: impl Fn(Tool) -> bool) -> Result<Option<Tool>, Error> {
+    match (test(first), test(second)) {
+        (true, true) => Err(Error::AmbiguousTool(first, second)),
+        (true, false) => Ok(Some(first)),
+        (false, true) => Ok(Some(second)),
+        (false, false) => Ok(None),
+    }
+}
+
+/// Returns whether some file has a name that the tool runs, and the tool's up marker if it needs one.
+fn fits(tree: &Tree, tool: Tool) -> bool {
+    any_migration(tree, tool, |text| {
+        markers(tool).is_none_or(|markers| has_marker(text, markers.up))
+    })
+}
+
+fn any_migration(tree: &Tree, tool: Tool, test: impl Fn(&str) -> bool) -> bool {
+    let mut migrations = tree.paths().filter(|path| version(tool, path).is_some());
+    migrations.any(|path| test(&tree.text(path).unwrap_or_default()))
 }
 
 /// Returns the version of a file, or `None` if the tool does not run a file of that name.
 pub(super) fn version(tool: Tool, name: &str) -> Option<String> {
+    if name.contains('/') {
+        return None;
+    }
     let rest = name.trim_start_matches(|c: char| c.is_ascii_digit());
     let digits = &name[..name.len() - rest.len()];
-    let (stem, extension) = rest.rsplit_once('.').filter(|_| !name.contains('/'))?;
-    let number = digits.parse::<i64>().ok().filter(|_| stem.starts_with('_'));
-    let number = match tool {
+    let (stem, extension) = rest.rsplit_once('.')?;
+    if tool == Tool::Dbmate {
         // dbmate stores the digits as text, with their leading zeros.
-        Tool::Dbmate => return (extension == "sql" && !digits.is_empty()).then(|| digits.to_owned()),
-        Tool::GolangMigrate => number.filter(|_| stem.strip_suffix(".up").is_some()),
-        Tool::Goose => number.filter(|number| {
-            *number > 0 && (extension == "sql" || extension == "go" && !stem.ends_with("_test"))
-        }),
-        _ => number.filter(|_| extension == "sql" && stem.strip_suffix(".down").is_none()),
+        return (extension == "sql" && !digits.is_empty()).then(|| digits.to_owned());
+    }
+    let number: i64 = digits.parse().ok()?;
+    let is_up_migration = match tool {
+        Tool::GolangMigrate => stem.strip_suffix(".up").is_some(),
+        Tool::Goose => number > 0 && (extension == "sql" || (extension == "go" && !stem.ends_with("_test"))),
+        _ => extension == "sql" && stem.strip_suffix(".down").is_none(),
     };
-    number.map(|number| number.to_string())
+    (stem.starts_with('_') && is_up_migration).then(|| number.to_string())
 }
 
 pub(super) fn read(tree: &Tree, directory: &mut Directory) {
@@ -89,54 +114,62 @@ pub(super) fn read(tree: &Tree, directory: &mut Directory) {
 }
 
 fn up_section(tool: Tool, text: &str) -> Result<UpSection, Objection> {
-    let Some((up, down)) = markers(tool) else {
-        let wrapping = match tool {
-            _ if text.starts_with("-- no-transaction") => Wrapping::OneMessageOrStatements,
-            Tool::Sqlx => Wrapping::Transaction(
-                " sqlx runs the file in a transaction unless its first line is `-- no-transaction`.",
-            ),
-            _ => Wrapping::OneMessage,
-        };
-        return Ok(UpSection::whole(text, wrapping));
+    let Some(markers) = markers(tool) else {
+        return Ok(UpSection::whole(text, wrapping(tool, text)));
     };
     if let Some(at) = lines(text).position(|line| is_unknown_annotation(tool, line)) {
         return Err(Objection::UnknownAnnotation(at + 1));
     }
-    let has_marker = |marker| marker_lines(text, marker).next().is_some();
-    if has_marker("+goose ENVSUB ON") {
+    if has_marker(text, "+goose ENVSUB ON") {
         return Err(Objection::Placeholder("ENVSUB".to_owned()));
     }
-    let (starts, end) = (
-        Vec::from_iter(marker_lines(text, up)),
-        marker_lines(text, down).next(),
-    );
-    let is_first = |start| split(&lines(text).take(start).collect::<String>()).is_empty();
-    if !matches!(starts[..], [start] if end.is_none_or(|end| start < end) && is_first(start)) {
-        return Err(Objection::UpMarker(up));
+    let down_at = marker_lines(text, markers.down).next();
+    if !starts_with_only_up_marker(text, markers.up, down_at) {
+        return Err(Objection::UpMarker(markers.up));
     }
-    let kept = lines(text).enumerate().map(|(at, line)| match line {
-        _ if end.is_some_and(|end| at >= end) => blank(line),
-        // goose ends a statement at this annotation even without a semicolon.
-        _ if tool == Tool::Goose && is_marker(line, "+goose StatementEnd") => {
+    let kept = lines(text).enumerate().map(|(at, line)| {
+        if down_at.is_some_and(|down_at| at >= down_at) {
+            blank(line)
+        } else if tool == Tool::Goose && is_marker(line, "+goose StatementEnd") {
+            // goose ends a statement at this annotation even without a semicolon.
             blank(line).replacen(' ', ";", 1)
+        } else {
+            line.to_owned()
         }
-        _ => line.to_owned(),
     });
-    let wrapping = match tool {
-        Tool::Goose if has_marker("+goose NO TRANSACTION") => Wrapping::Statements,
+    Ok(UpSection {
+        text: kept.collect(),
+        down_line: down_at.map(|at| at + 1),
+        wrapping: wrapping(tool, text),
+    })
+}
+
+/// Returns whether `up` appears exactly once, before all statements and before the down marker.
+fn starts_with_only_up_marker(text: &str, up: &str, down_at: Option<usize>) -> bool {
+    let up_lines = Vec::from_iter(marker_lines(text, up));
+    let [up_at] = up_lines[..] else {
+        return false;
+    };
+    let preamble: String = lines(text).take(up_at).collect();
+    down_at.is_none_or(|down_at| up_at < down_at) && split(&preamble).is_empty()
+}
+
+fn wrapping(tool: Tool, text: &str) -> Wrapping {
+    match tool {
+        Tool::Goose if has_marker(text, "+goose NO TRANSACTION") => Wrapping::Statements,
         Tool::Goose => Wrapping::Transaction(
             " goose runs the file in a transaction unless it contains `-- +goose NO TRANSACTION`.",
         ),
-        _ if has_marker("migrate:up transaction:false") => Wrapping::OneMessageOrStatements,
-        _ => Wrapping::Transaction(
+        Tool::Dbmate if has_marker(text, "migrate:up transaction:false") => Wrapping::OneMessageOrStatements,
+        Tool::Dbmate => Wrapping::Transaction(
             " dbmate runs the file in a transaction unless it contains `-- migrate:up transaction:false`.",
         ),
-    };
-    Ok(UpSection {
-        text: kept.collect(),
-        down_line: end.map(|at| at + 1),
-        wrapping,
-    })
+        _ if text.starts_with(NO_TRANSACTION) => Wrapping::OneMessageOrStatements,
+        Tool::Sqlx => Wrapping::Transaction(
+            " sqlx runs the file in a transaction unless its first line is `-- no-transaction`.",
+        ),
+        _ => Wrapping::OneMessage,
+    }
 }
 
 /// Detects a misspelled marker, which could make the down section run.
@@ -173,6 +206,10 @@ fn is_marker(line: &str, marker: &str) -> bool {
                 .is_some_and(|word| word.eq_ignore_ascii_case(expected))
         })
     })
+}
+
+fn has_marker(text: &str, marker: &str) -> bool {
+    lines(text).any(|line| is_marker(line, marker))
 }
 
 /// Returns the 0-based numbers of the lines with `marker`.

@@ -19,6 +19,7 @@ const DOWN_COMMENTS: [&str; 5] = [
     "createabovedropbelow",
     "undo",
 ];
+const GRAPHILE_HEADER: &str = "! hash:";
 
 /// Returns whether the same rule about subdirectories and numbers would select both files.
 pub(super) fn is_alike(left: &str, right: &str) -> bool {
@@ -36,54 +37,87 @@ fn compare_paths(left: &str, right: &str) -> Ordering {
 pub(super) fn read(tree: &Tree, directory: &mut Directory) {
     let mut paths = Vec::from_iter(tree.paths().filter(|path| is_sql(path) && !tree.is_down(path)));
     paths.sort_by(|left, right| compare_paths(left, right));
-    let planned = tree.sqitch_plan.as_deref().map(sqitch_order);
-    let position = |path: &str| {
-        let change = path.rsplit_once("deploy/").map_or(path, |(_, change)| change);
-        planned
-            .as_ref()?
-            .iter()
-            .position(|name| Some(name.as_str()) == change.strip_suffix(".sql"))
-    };
-    let is_sqitch = paths.iter().any(|path| position(path).is_some());
-    if is_sqitch {
-        paths.retain(|path| !path.split('/').any(|part| part == "verify") && position(path).is_some());
-        paths.sort_by_key(|path| position(path));
+    let sqitch_paths = sqitch_changes(tree, &paths);
+    let is_sqitch = sqitch_paths.is_some();
+    if let Some(changes) = sqitch_paths {
+        paths = changes;
         directory.other_tables.push("sqitch.changes");
     }
-    let has_comment =
-        |text: &str, prefix: &str| comments(text).any(|(_, comment)| comment.starts_with(prefix));
-    let is_graphile = |path: &&str| tree.text(path).is_some_and(|text| has_comment(&text, "! hash:"));
-    // The file that shows best what a migration looks like.
-    let model = paths
-        .iter()
-        .min_by_key(|path| (!is_graphile(path), !is_numbered(path), path.contains('/')));
-    directory.other_tables.extend(
-        model
-            .filter(|it| is_graphile(it))
-            .map(|_| "graphile_migrate.migrations"),
-    );
+    let model = most_typical(tree, &paths);
+    if model.is_some_and(|model| is_graphile(tree, model)) {
+        directory.other_tables.push("graphile_migrate.migrations");
+    }
     let is_tern = tree.files.contains_key("tern.conf");
     for (at, path) in paths.iter().enumerate() {
-        let up = |text: &str| match text {
-            _ if flyway::is_callback(path) => Err(Objection::Callback),
-            _ if !is_sqitch && model.is_some_and(|model| !is_alike(model, path)) => Err(Objection::Unlike),
-            _ if depends_on_later(text, &paths[at..]) => Err(Objection::OtherOrder),
-            _ => check_text(text, is_tern).map(|()| None),
+        let up = |text: &str| {
+            if flyway::is_callback(path) {
+                Err(Objection::Callback)
+            } else if !is_sqitch && model.is_some_and(|model| !is_alike(model, path)) {
+                Err(Objection::Unlike)
+            } else if depends_on_later(text, &paths[at..]) {
+                Err(Objection::OtherOrder)
+            } else {
+                check_text(text, is_tern).map(|()| None)
+            }
         };
         directory
             .migrations
             .push(tree.migration(Tool::None, ((*path).to_owned(), path), up));
     }
     for path in tree.paths().filter(|path| !is_sql(path)) {
-        let (stem, extension) = file_name(path).rsplit_once('.').unwrap_or_default();
-        let objection = match () {
-            () if !PROGRAMS.contains(&extension) => continue,
-            () if stem.to_ascii_lowercase().contains("changelog") => Objection::OtherOrder,
-            () if is_numbered(path) && model.is_none_or(|model| is_alike(model, path)) => Objection::Program,
-            () => continue,
-        };
-        directory.obstacles.push((path.to_owned(), objection));
+        if let Some(objection) = program_objection(path, model) {
+            directory.obstacles.push((path.to_owned(), objection));
+        }
     }
+}
+
+/// Returns the files that Sqitch deploys, in its order, or `None` if no Sqitch plan names any of `paths`.
+fn sqitch_changes<'p>(tree: &Tree, paths: &[&'p str]) -> Option<Vec<&'p str>> {
+    let planned = sqitch_order(tree.sqitch_plan.as_deref()?);
+    let position = |path: &str| {
+        let file = path.rsplit_once("deploy/").map_or(path, |(_, file)| file);
+        let change = file.strip_suffix(".sql")?;
+        planned.iter().position(|name| name == change)
+    };
+    let mut changes = paths.to_vec();
+    changes.retain(|path| position(path).is_some());
+    if changes.is_empty() {
+        return None;
+    }
+    changes.retain(|path| !path.split('/').any(|part| part == "verify"));
+    changes.sort_by_key(|path| position(path));
+    Some(changes)
+}
+
+/// Returns the file that shows best what a migration looks like.
+fn most_typical<'p>(tree: &Tree, paths: &[&'p str]) -> Option<&'p str> {
+    paths
+        .iter()
+        .copied()
+        .min_by_key(|path| (!is_graphile(tree, path), !is_numbered(path), path.contains('/')))
+}
+
+fn is_graphile(tree: &Tree, path: &str) -> bool {
+    tree.text(path)
+        .is_some_and(|text| has_comment(&text, GRAPHILE_HEADER))
+}
+
+/// Objects to a file in another language that seems to be a migration, or to determine their order.
+fn program_objection(path: &str, model: Option<&str>) -> Option<Objection> {
+    let (stem, extension) = file_name(path).rsplit_once('.')?;
+    if !PROGRAMS.contains(&extension) {
+        None
+    } else if stem.to_ascii_lowercase().contains("changelog") {
+        Some(Objection::OtherOrder)
+    } else if is_numbered(path) && model.is_none_or(|model| is_alike(model, path)) {
+        Some(Objection::Program)
+    } else {
+        None
+    }
+}
+
+fn has_comment(text: &str, prefix: &str) -> bool {
+    comments(text).any(|(_, comment)| comment.starts_with(prefix))
 }
 
 /// Returns the 1-based number of each line that is a comment, and its text in lowercase.
@@ -116,43 +150,78 @@ fn depends_on_later(text: &str, later: &[&str]) -> bool {
 fn check_text(text: &str, is_tern: bool) -> Result<(), Objection> {
     check_changesets(text).map_err(Objection::Changeset)?;
     let (up, down_lines) = strip_down_sections(text);
-    let has_comment = |prefix: &str| comments(text).any(|(_, comment)| comment.starts_with(prefix));
     let statements = split(&up);
     for (number, comment) in comments(text) {
-        let letters = comment.replace(|c: char| !c.is_ascii_alphabetic(), "");
-        let is_near_miss = DOWN_COMMENTS.iter().any(|it| letters.starts_with(it))
-            && (comment.contains('@') || !letters.starts_with("undo"));
-        let is_unsure = match down_lines.contains(&number) {
-            // Prose, such as "down migration is not needed".
-            true => {
-                letters.starts_with("downmigration")
-                    && letters != "downmigration"
-                    && !has_comment("up migration")
-            }
-            false => is_near_miss && statements.iter().any(|it| it.line > number),
+        let is_ambiguous = if down_lines.contains(&number) {
+            may_be_prose(&comment, text)
+        } else {
+            resembles_down_marker(&comment) && statements.iter().any(|it| it.line > number)
         };
-        if is_unsure {
+        if is_ambiguous {
             return Err(Objection::DownMarker(number));
         }
     }
-    for statement in statements.iter().map(|it| it.text) {
-        let found = match () {
-            () if is_tern || has_comment("create above / drop below") => {
-                ["{{.", "{{ ", "{{-", "{{template", "{{env"]
-                    .into_iter()
-                    .find(|it| statement.contains(it))
-            }
-            () if has_comment("! hash:") => statement
+    let Some(templating) = Templating::detect(text, is_tern) else {
+        return Ok(());
+    };
+    match statements
+        .iter()
+        .find_map(|it| templating.find_placeholder(it.text))
+    {
+        Some(name) => Err(Objection::Placeholder(name.to_owned())),
+        None => Ok(()),
+    }
+}
+
+fn letters_of(comment: &str) -> String {
+    comment.replace(|c: char| !c.is_ascii_alphabetic(), "")
+}
+
+/// Returns whether a down marker in `text` could be a sentence, such as "down migration is not needed".
+fn may_be_prose(marker: &str, text: &str) -> bool {
+    let letters = letters_of(marker);
+    letters.starts_with("downmigration") && letters != "downmigration" && !has_comment(text, "up migration")
+}
+
+fn resembles_down_marker(comment: &str) -> bool {
+    let letters = letters_of(comment);
+    DOWN_COMMENTS.iter().any(|it| letters.starts_with(it))
+        && (comment.contains('@') || !letters.starts_with("undo"))
+}
+
+/// The syntax of the placeholders that a file's tool replaces.
+#[derive(Clone, Copy)]
+enum Templating {
+    Tern,
+    Graphile,
+    /// `${name}`, as in Liquibase and MyBatis.
+    DollarBraces,
+}
+
+impl Templating {
+    fn detect(text: &str, is_tern: bool) -> Option<Templating> {
+        if is_tern || has_comment(text, "create above / drop below") {
+            Some(Templating::Tern)
+        } else if has_comment(text, GRAPHILE_HEADER) {
+            Some(Templating::Graphile)
+        } else if has_comment(text, "//") || has_comment(text, "liquibase formatted sql") {
+            Some(Templating::DollarBraces)
+        } else {
+            None
+        }
+    }
+
+    fn find_placeholder(self, statement: &str) -> Option<&str> {
+        match self {
+            Templating::Tern => ["{{.", "{{ ", "{{-", "{{template", "{{env"]
+                .into_iter()
+                .find(|it| statement.contains(it)),
+            Templating::Graphile => statement
                 .match_indices(':')
                 .find_map(|(at, _)| graphile_placeholder(statement, at)),
-            () if has_comment("//") || has_comment("liquibase formatted sql") => {
-                flyway::placeholder(statement)
-            }
-            () => None,
-        };
-        found.map_or(Ok(()), |name| Err(Objection::Placeholder(name.to_owned())))?;
+            Templating::DollarBraces => flyway::placeholder(statement),
+        }
     }
-    Ok(())
 }
 
 /// Returns the placeholder, such as `:DATABASE_OWNER`, that starts with the colon at `at`.
@@ -176,10 +245,12 @@ pub fn check_named(
     configuration: Option<&str>,
     is_among_flyway: bool,
 ) -> Result<Option<UpSection>, Error> {
-    let checked = match path {
-        _ if flyway::is_migration(path) => flyway::up_section(text, configuration).map(Some),
-        _ if is_among_flyway && flyway::is_callback(path) => Err(Objection::Callback),
-        _ => check_text(text, false).map(|()| None),
+    let checked = if flyway::is_migration(path) {
+        flyway::up_section(text, configuration).map(Some)
+    } else if is_among_flyway && flyway::is_callback(path) {
+        Err(Objection::Callback)
+    } else {
+        check_text(text, false).map(|()| None)
     };
     checked.map_err(|objection| Error::Unsupported(path.to_owned(), objection))
 }
