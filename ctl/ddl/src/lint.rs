@@ -174,22 +174,8 @@ fn read_schema(dump: &str) -> (Catalog, Option<Remark>) {
     catalog.complete = true;
     let mut incomplete = None;
     for statement in script(dump).statements {
-        let problem = match &statement.kind {
-            StatementKind::Unparsed { line, reason } => Some((*line, reason.clone())),
-            StatementKind::AlterTable { table, .. } | StatementKind::CreateIndex { table, .. } => {
-                let table = catalog.resolve(table);
-                let known = catalog.tables.contains_key(&table) || catalog.sequences.contains_key(&table);
-                (!known).then(|| {
-                    (
-                        statement.line,
-                        format!("the file alters table {table} but does not create it"),
-                    )
-                })
-            }
-            _ => None,
-        };
-        if let (None, Some((line, message))) = (&incomplete, problem) {
-            incomplete = Some(Remark { line, message });
+        if incomplete.is_none() {
+            incomplete = incomplete_dump_remark(&statement, &catalog);
         }
         catalog.apply(&statement.kind);
     }
@@ -197,50 +183,67 @@ fn read_schema(dump: &str) -> (Catalog, Option<Remark>) {
     (catalog, incomplete)
 }
 
+fn incomplete_dump_remark(statement: &Statement, catalog: &Catalog) -> Option<Remark> {
+    match &statement.kind {
+        StatementKind::Unparsed { line, reason } => Some(Remark {
+            line: *line,
+            message: reason.clone(),
+        }),
+        StatementKind::AlterTable { table, .. } | StatementKind::CreateIndex { table, .. } => {
+            let table = catalog.resolve(table);
+            let known = catalog.tables.contains_key(&table) || catalog.sequences.contains_key(&table);
+            (!known).then(|| Remark {
+                line: statement.line,
+                message: format!("the file alters table {table} but does not create it"),
+            })
+        }
+        _ => None,
+    }
+}
+
 /// Analyzes files together, in the given order. Each file is a pair of path and text.
 #[must_use]
 pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options) -> Vec<AnalyzedFile> {
-    files
-        .iter()
-        .enumerate()
-        .map(|(index, (path, text))| {
-            let parsed = options.script(path, text);
-            if index < options.deployed {
-                for statement in &parsed.statements {
-                    catalog.apply(&statement.kind);
-                }
-                catalog.search_path.reset();
-                return AnalyzedFile {
-                    path: path.clone(),
-                    statements: Vec::new(),
-                    remarks: Vec::new(),
-                };
-            }
+    let mut analyzed = Vec::new();
+    for (index, (path, text)) in files.iter().enumerate() {
+        let parsed = options.script(path, text);
+        let mut file = AnalyzedFile {
+            path: path.clone(),
+            statements: Vec::new(),
+            remarks: Vec::new(),
+        };
+        if index < options.deployed {
+            apply_deployed(&parsed, &mut catalog);
+        } else {
             // Objects count as new only under the file number that created them. Files that run together share one.
             let file_number = if options.history { index + 1 } else { 1 };
             catalog.file = u32::try_from(file_number).unwrap_or(u32::MAX);
             catalog.search_path.reset();
-            let down_section_remarks = parsed.down_sections.iter().map(|line| Remark {
-                line: *line,
-                message: format!("the following section is {SKIPPED_DOWN_MIGRATION}"),
-            });
-            let comments = parsed.comments.iter().flatten();
-            let directive_remarks = comments.filter_map(|(line, text)| check_directive(*line, text));
-            AnalyzedFile {
-                path: path.clone(),
-                remarks: down_section_remarks
-                    .chain(directive_remarks)
-                    .chain(parsed.statements.iter().filter_map(lookalike_remark))
-                    .collect(),
-                statements: Session::new(
-                    options,
-                    transaction_wrapping_tool(path, text, &parsed, options),
-                    &parsed,
-                )
-                .run(parsed, &mut catalog),
-            }
-        })
-        .collect()
+            file.remarks = script_remarks(&parsed);
+            let wrapping_tool = transaction_wrapping_tool(path, text, &parsed, options);
+            file.statements = Session::new(options, wrapping_tool, &parsed).run(parsed, &mut catalog);
+        }
+        analyzed.push(file);
+    }
+    analyzed
+}
+
+fn apply_deployed(script: &Script, catalog: &mut Catalog) {
+    for statement in &script.statements {
+        catalog.apply(&statement.kind);
+    }
+    catalog.search_path.reset();
+}
+
+fn script_remarks(script: &Script) -> Vec<Remark> {
+    let down_sections = script.down_sections.iter().map(|line| Remark {
+        line: *line,
+        message: format!("the following section is {SKIPPED_DOWN_MIGRATION}"),
+    });
+    let comments = script.comments.iter().flatten();
+    let directives = comments.filter_map(|(line, text)| check_directive(*line, text));
+    let lookalikes = script.statements.iter().filter_map(lookalike_remark);
+    down_sections.chain(directives).chain(lookalikes).collect()
 }
 
 /// Reports a lookalike character, such as a curly quote, in a valid statement that probably names the wrong object.
@@ -363,9 +366,12 @@ pub fn apply_fixes(text: &str, file: &AnalyzedFile) -> (String, usize) {
     let (mut copied_up_to, mut count) = (0, 0);
     let newline = line_ending(text);
     for analyzed in &file.statements {
-        let (Some(steps), false) = (&analyzed.verdict.fix, analyzed.verdict.findings.is_empty()) else {
+        let Some(steps) = &analyzed.verdict.fix else {
             continue;
         };
+        if analyzed.verdict.findings.is_empty() {
+            continue;
+        }
         out.push_str(
             text.get(copied_up_to..analyzed.statement.start)
                 .unwrap_or_default(),

@@ -131,21 +131,8 @@ impl Analyzer<'_> {
         // name, and USING INDEX renames it.
         let name_is_taken = self.names.dropped.contains(&name)
             || self.catalog.is_relation(&table.in_same_schema(name.as_str()));
-        let is_primary_key = matches!(constraint.kind, ConstraintKind::PrimaryKey { .. });
-        let (keyword, suffix) = if is_primary_key {
-            ("PRIMARY KEY", "pkey")
-        } else {
-            ("UNIQUE", "key")
-        };
         let index = if name_is_taken {
-            // The index is built before the drop, so it cannot reuse a dropped name. Move the `dropped` (free) names to
-            // the `assigned` (in use) names while choosing its name, and then move them back.
-            let dropped = std::mem::take(&mut self.names.dropped);
-            self.names.assigned.extend(dropped.iter().cloned());
-            let index = self.reserve_name(table, "", suffix);
-            self.names.assigned.retain(|given| !dropped.contains(given));
-            self.names.dropped = dropped;
-            index
+            self.reserve_temporary_index_name(table, constraint)
         } else {
             name.clone()
         };
@@ -159,20 +146,17 @@ impl Analyzer<'_> {
             ..SafeSql::default()
         };
         // A primary key needs NOT NULL columns. Prepare those too, so that adding it does not scan the table.
-        if let ConstraintKind::PrimaryKey { columns, .. } = &constraint.kind {
-            for column in columns {
-                if !self.is_not_null(table, column) {
-                    let not_null = self.not_null(table, column);
-                    if self.context.fix_version >= 18 {
-                        safe_form.before.extend(self.statements(table, &not_null));
-                    } else {
-                        // The primary key makes its columns NOT NULL, and the CHECK constraint lets it skip the scan.
-                        safe_form.before.extend(not_null.before);
-                        safe_form.after.extend(not_null.after);
-                    }
-                }
+        for column in self.nullable_primary_key_columns(table, constraint) {
+            let not_null = self.not_null(table, column);
+            if self.context.fix_version >= 18 {
+                safe_form.before.extend(self.statements(table, &not_null));
+            } else {
+                // The primary key makes its columns NOT NULL, and the CHECK constraint lets it skip the scan.
+                safe_form.before.extend(not_null.before);
+                safe_form.after.extend(not_null.after);
             }
         }
+        let keyword = key_keyword(constraint);
         let action = format!(
             "ADD CONSTRAINT {} {keyword} USING INDEX {index} {}",
             quote(&name),
@@ -180,6 +164,31 @@ impl Analyzer<'_> {
         );
         safe_form.actions.push(action.trim_end().to_owned());
         Replacement::SafeSql(safe_form)
+    }
+
+    /// The index is built before the statement drops any constraint, so the dropped names count as still in use.
+    fn reserve_temporary_index_name(&mut self, table: &Name, key: &Constraint) -> String {
+        let suffix = match key.kind {
+            ConstraintKind::PrimaryKey { .. } => "pkey",
+            _ => "key",
+        };
+        let dropped = std::mem::take(&mut self.names.dropped);
+        self.names.assigned.extend(dropped.iter().cloned());
+        let index = self.reserve_name(table, "", suffix);
+        self.names.assigned.retain(|given| !dropped.contains(given));
+        self.names.dropped = dropped;
+        index
+    }
+
+    /// The result is empty if `key` is not a primary key.
+    fn nullable_primary_key_columns<'k>(&self, table: &Name, key: &'k Constraint) -> Vec<&'k String> {
+        let ConstraintKind::PrimaryKey { columns, .. } = &key.kind else {
+            return Vec::new();
+        };
+        columns
+            .iter()
+            .filter(|column| !self.is_not_null(table, column))
+            .collect()
     }
 
     pub(super) fn is_not_null(&self, table: &Name, column: &str) -> bool {
@@ -203,31 +212,11 @@ impl Analyzer<'_> {
             "CREATE {kind} {} ON ONLY {table} {definition};",
             quote(index)
         )];
-        steps.extend(self.build_and_attach_child_indexes(index, table, kind, keys, definition));
-        steps
-    }
-
-    /// Builds an index on each partition of `table`, recursively, and attaches it to the parent's `index`.
-    fn build_and_attach_child_indexes(
-        &mut self,
-        index: &str,
-        table: &Name,
-        kind: &str,
-        keys: &str,
-        definition: &str,
-    ) -> Vec<String> {
-        let mut steps = Vec::new();
         let partitions: Vec<Name> = self.catalog.partitions(table).cloned().collect();
         for partition in partitions {
             let child_name = self.reserve_name(&partition, keys, "idx");
             if self.catalog.partitioned(&partition) {
-                steps.extend(self.partitioned_index_sql(
-                    &child_name,
-                    &partition,
-                    kind.starts_with("UNIQUE"),
-                    keys,
-                    definition,
-                ));
+                steps.extend(self.partitioned_index_sql(&child_name, &partition, unique, keys, definition));
             } else {
                 steps.push(format!(
                     "CREATE {kind} CONCURRENTLY {} ON {partition} {definition};",
@@ -247,17 +236,16 @@ impl Analyzer<'_> {
     /// each partition and attaches its index.
     pub(super) fn partitioned_key_sql(&mut self, table: &Name, constraint: &Constraint) -> Vec<String> {
         // There is no replacement if an index cannot express the constraint, or if the statement already has `ONLY`.
-        let (Some(parts), false) = (key_parts(&constraint.body), self.only) else {
+        let Some(parts) = key_parts(&constraint.body) else {
             return Vec::new();
         };
+        if self.only {
+            return Vec::new();
+        }
         let mut steps = Vec::new();
-        if let ConstraintKind::PrimaryKey { columns, .. } = &constraint.kind {
-            for column in columns {
-                if !self.is_not_null(table, column) {
-                    let not_null = self.not_null(table, column);
-                    steps.extend(self.statements(table, &not_null));
-                }
-            }
+        for column in self.nullable_primary_key_columns(table, constraint) {
+            let not_null = self.not_null(table, column);
+            steps.extend(self.statements(table, &not_null));
         }
         let name = self.name_for(table, constraint);
         steps.push(format!(
@@ -294,11 +282,7 @@ impl Analyzer<'_> {
                 ));
                 steps.extend(self.add_and_attach_child_keys(&child_name, &partition, constraint, definition));
             } else {
-                let keyword = if matches!(constraint.kind, ConstraintKind::PrimaryKey { .. }) {
-                    "PRIMARY KEY"
-                } else {
-                    "UNIQUE"
-                };
+                let keyword = key_keyword(constraint);
                 steps.push(format!(
                     "CREATE UNIQUE INDEX CONCURRENTLY {quoted} ON {partition} {definition};"
                 ));
@@ -335,6 +319,13 @@ impl Analyzer<'_> {
         }
         steps.push(format!("ALTER TABLE {table} ADD CONSTRAINT {name} {body};"));
         steps
+    }
+}
+
+fn key_keyword(key: &Constraint) -> &'static str {
+    match key.kind {
+        ConstraintKind::PrimaryKey { .. } => "PRIMARY KEY",
+        _ => "UNIQUE",
     }
 }
 

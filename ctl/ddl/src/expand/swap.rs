@@ -32,22 +32,7 @@ pub fn steps(expansion: &Expansion, tables: &[Table], facts: &Facts, unused_for_
 }
 
 fn group_step(expansion: &Expansion, group: &[&Table], facts: &Facts, unused_for_s: Option<u64>) -> Step {
-    // Applications lock a view before its table. Dropping a foreign key also locks the referenced table.
-    let mut relations = Vec::new();
-    for table in group {
-        relations.extend((!table.without_view).then(|| expansion.view(table)));
-        relations.extend(table.old_views.iter().cloned());
-        relations.push(table.sql());
-    }
-    for parent in group
-        .iter()
-        .flat_map(|it| &it.constraints)
-        .filter_map(|it| it.parent.as_ref())
-    {
-        if !relations.contains(parent) {
-            relations.push(parent.clone());
-        }
-    }
+    let relations = relations_to_lock(expansion, group);
     let mut sql = vec![helpers::lock(expansion, &relations)];
     if group.iter().any(|table| table.has_shadows()) {
         sql.extend(unused_for_s.map(|seconds| final_write_check(expansion, "old", seconds)));
@@ -64,6 +49,26 @@ fn group_step(expansion: &Expansion, group: &[&Table], facts: &Facts, unused_for
     sql.extend(group.iter().flat_map(|table| renames(table)));
     sql.push(expansion.set_state("contracting"));
     transaction(sql, locks_with_partitions(relations, group), Vec::new())
+}
+
+/// Applications lock a view before its table. Dropping a foreign key also locks the referenced table.
+fn relations_to_lock(expansion: &Expansion, group: &[&Table]) -> Vec<String> {
+    let mut relations = Vec::new();
+    for table in group {
+        relations.extend((!table.without_view).then(|| expansion.view(table)));
+        relations.extend(table.old_views.iter().cloned());
+        relations.push(table.sql());
+    }
+    for parent in group
+        .iter()
+        .flat_map(|it| &it.constraints)
+        .filter_map(|it| it.parent.as_ref())
+    {
+        if !relations.contains(parent) {
+            relations.push(parent.clone());
+        }
+    }
+    relations
 }
 
 /// Returns SQL that fails if an old column or one of its objects has changed since planning, which can be hours ago.
@@ -100,33 +105,43 @@ fn uses_shadow(table: &Table, current: &TableFacts, numbers: Option<&[i32]>) -> 
 
 /// Drops the original foreign keys, and the replacement constraints whose originals were dropped or changed.
 fn drop_constraints(table: &Table, current: &TableFacts, group: &[&Table]) -> Vec<String> {
-    let is_outdated = |owner: &String, name: &String| {
-        let mut planned = group
-            .iter()
-            .filter(|it| it.sql() == *owner)
-            .flat_map(|it| &it.constraints);
-        is_replacement(name) && !planned.any(|it| it.twin == *name)
-    };
-    let own = current
-        .constraints
+    let mut sql = Vec::new();
+    for constraint in &current.constraints {
+        if !constraint.inherited
+            && uses_shadow(table, current, constraint.columns.as_deref())
+            && is_outdated_replacement(group, &table.sql(), &constraint.name)
+        {
+            sql.push(drop_constraint(&table.sql(), &constraint.name));
+        }
+    }
+    for reference in &current.referenced_by {
+        let owner = reference.table_sql();
+        if uses_shadow(table, current, Some(&reference.columns))
+            && is_outdated_replacement(group, &owner, &reference.constraint)
+        {
+            sql.push(drop_constraint(&owner, &reference.constraint));
+        }
+    }
+    for foreign_key in table.constraints.iter().filter(|it| it.parent.is_some()) {
+        sql.push(drop_constraint(&table.sql(), &foreign_key.name));
+    }
+    sql
+}
+
+/// Returns whether a constraint of the table `owner` is a replacement that the plan no longer includes.
+fn is_outdated_replacement(group: &[&Table], owner: &str, constraint: &str) -> bool {
+    let mut planned = group
         .iter()
-        .filter(|it| !it.inherited && uses_shadow(table, current, it.columns.as_deref()));
-    let incoming = current
-        .referenced_by
-        .iter()
-        .filter(|it| uses_shadow(table, current, Some(&it.columns)));
-    let originals = table.constraints.iter().filter(|it| it.parent.is_some());
-    own.map(|it| (table.sql(), &it.name))
-        .chain(incoming.map(|it| (it.table_sql(), &it.constraint)))
-        .filter(|(owner, name)| is_outdated(owner, name))
-        .chain(originals.map(|it| (table.sql(), &it.name)))
-        .map(|(owner, name)| {
-            format!(
-                "ALTER TABLE IF EXISTS {owner} DROP CONSTRAINT IF EXISTS {}",
-                quote(name)
-            )
-        })
-        .collect()
+        .filter(|it| it.sql() == owner)
+        .flat_map(|it| &it.constraints);
+    is_replacement(constraint) && !planned.any(|it| it.twin == constraint)
+}
+
+fn drop_constraint(table: &str, constraint: &str) -> String {
+    format!(
+        "ALTER TABLE IF EXISTS {table} DROP CONSTRAINT IF EXISTS {}",
+        quote(constraint)
+    )
 }
 
 fn replace_columns(expansion: &Expansion, table: &Table, current: &TableFacts, facts: &Facts) -> Vec<String> {
@@ -140,39 +155,17 @@ fn replace_columns(expansion: &Expansion, table: &Table, current: &TableFacts, f
     sql.extend((!table.without_view).then(|| format!("DROP TRIGGER {first_trigger} ON {name}")));
     sql.push(format!("DROP TRIGGER {last_trigger} ON {name}"));
     sql.push(key_locks::drop_trigger(expansion, table));
-    for index in current.indexes.iter().filter(|it| is_replacement(&it.name)) {
-        if uses_shadow(table, current, index.columns.as_deref())
-            && !table.indexes.iter().any(|it| it.twin == index.name)
-        {
-            sql.push(format!("DROP INDEX {}", table.qualify(&index.name)));
-        }
-    }
+    sql.extend(drop_outdated_indexes(table, current));
     for (column, shadow) in table.shadows() {
-        let new_name = quote(&column.new_name);
         if !table.without_view {
             // From now on, the table's own default applies.
             sql.push(format!(
-                "ALTER VIEW {} ALTER COLUMN {new_name} DROP DEFAULT",
-                expansion.view(table)
+                "ALTER VIEW {} ALTER COLUMN {} DROP DEFAULT",
+                expansion.view(table),
+                quote(&column.new_name)
             ));
         }
-        sql.extend(save_sequence(table, shadow));
-        sql.push(format!("ALTER TABLE {name} DROP COLUMN {}", quote(&column.name)));
-        sql.push(format!(
-            "ALTER TABLE {name} RENAME COLUMN {} TO {new_name}",
-            quote(&shadow.name)
-        ));
-        sql.extend(restore_not_null(table, &new_name, shadow));
-        sql.push(
-            match shadow.default.as_ref().filter(|_| shadow.identity.is_none()) {
-                Some(default) => format!("ALTER TABLE {name} ALTER COLUMN {new_name} SET DEFAULT {default}"),
-                None => format!("ALTER TABLE {name} ALTER COLUMN {new_name} DROP DEFAULT"),
-            },
-        );
-        if let Some(identity) = &shadow.identity {
-            sql.extend(restore_identity(table, &new_name, shadow, identity));
-        }
-        sql.extend(restore_storage(&name, &new_name, shadow));
+        sql.extend(replace_column(table, column, shadow));
         for relation in facts.tree_of(table) {
             if let Some(old) = relation.column(&column.name) {
                 sql.extend(restore_properties(
@@ -184,6 +177,40 @@ fn replace_columns(expansion: &Expansion, table: &Table, current: &TableFacts, f
             }
         }
     }
+    sql
+}
+
+/// Drops the replacement indexes that the plan no longer includes.
+fn drop_outdated_indexes(table: &Table, current: &TableFacts) -> Vec<String> {
+    current
+        .indexes
+        .iter()
+        .filter(|index| is_replacement(&index.name) && uses_shadow(table, current, index.columns.as_deref()))
+        .filter(|index| !table.indexes.iter().any(|planned| planned.twin == index.name))
+        .map(|index| format!("DROP INDEX {}", table.qualify(&index.name)))
+        .collect()
+}
+
+fn replace_column(table: &Table, column: &Column, shadow: &Shadow) -> Vec<String> {
+    let (name, new_name) = (table.sql(), quote(&column.new_name));
+    let mut sql = save_sequence(table, shadow);
+    sql.push(format!("ALTER TABLE {name} DROP COLUMN {}", quote(&column.name)));
+    sql.push(format!(
+        "ALTER TABLE {name} RENAME COLUMN {} TO {new_name}",
+        quote(&shadow.name)
+    ));
+    sql.extend(restore_not_null(table, &new_name, shadow));
+    let default_action = match &shadow.default {
+        Some(default) if shadow.identity.is_none() => format!("SET DEFAULT {default}"),
+        _ => "DROP DEFAULT".to_owned(),
+    };
+    sql.push(format!(
+        "ALTER TABLE {name} ALTER COLUMN {new_name} {default_action}"
+    ));
+    if let Some(identity) = &shadow.identity {
+        sql.extend(restore_identity(table, &new_name, shadow, identity));
+    }
+    sql.extend(restore_storage(&name, &new_name, shadow));
     sql
 }
 

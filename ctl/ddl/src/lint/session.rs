@@ -90,46 +90,15 @@ impl<'o> Session<'o> {
         comments: &[(usize, String)],
         catalog: &Catalog,
     ) -> AnalyzedStatement {
-        let context = AnalysisContext {
-            version: self.options.pg,
-            fix_version: if self.options.portable {
-                OLDEST
-            } else {
-                self.options.pg
-            },
-            in_transaction: self.in_transaction(),
-            utc: self.utc,
-            tool_hint: self.wrapping_tool.map_or("", |wrapping_tool| wrapping_tool.hint),
-            tool_version_dependent: self
-                .wrapping_tool
-                .is_some_and(|wrapping_tool| wrapping_tool.version_dependent)
-                && !self.explicit_transaction
-                && !self.options.transaction,
-        };
-        let mut analysis = analyze_statement(&statement, catalog, context);
+        let mut analysis = analyze_statement(&statement, catalog, self.context());
         let earlier_locks = self.held_locks.len();
         self.check_across_statements(&statement, &mut analysis, catalog);
         if self.is_rollout {
             let locked = self.held_locks.get(..earlier_locks).unwrap_or_default();
             step_severity::adjust(&mut analysis, &statement, locked, catalog);
         }
-        for finding in &mut analysis.findings {
-            // Extend a one-sentence message with the rule's effect on users.
-            let impact_text = rules::user_impact(finding.rule);
-            if !impact_text.is_empty() && !finding.message.contains(". ") {
-                finding.message.push(' ');
-                finding.message.push_str(impact_text);
-            }
-        }
-        if let Some(relation) = analysis.earlier.take() {
-            // An earlier file creates the relation. Offer no fix: none is needed if that file is not deployed yet.
-            analysis.fix = None;
-            for finding in &mut analysis.findings {
-                finding.message.push_str(&format!(
-                        " (An earlier file creates {relation}: this finding applies if that file is already deployed.)"
-                    ));
-            }
-        }
+        append_user_impact(&mut analysis);
+        qualify_for_earlier_file(&mut analysis);
         self.track_settings(&statement);
         let statement_level: Vec<Suppression> = comments
             .iter()
@@ -139,6 +108,23 @@ impl<'o> Session<'o> {
         AnalyzedStatement {
             statement,
             verdict: analysis,
+        }
+    }
+
+    fn context(&self) -> AnalysisContext {
+        let has_own_transaction = self.explicit_transaction || self.options.transaction;
+        AnalysisContext {
+            version: self.options.pg,
+            fix_version: if self.options.portable {
+                OLDEST
+            } else {
+                self.options.pg
+            },
+            in_transaction: self.in_transaction(),
+            utc: self.utc,
+            tool_hint: self.wrapping_tool.map_or("", |tool| tool.hint),
+            tool_version_dependent: !has_own_transaction
+                && self.wrapping_tool.is_some_and(|tool| tool.version_dependent),
         }
     }
 
@@ -287,6 +273,30 @@ fn finding(rule: &'static str, severity: Severity, message: String, safe_sql: &s
         severity,
         message,
         safe_sql: safe_sql.to_owned(),
+    }
+}
+
+/// Extends each one-sentence message with the rule's effect on users.
+fn append_user_impact(analysis: &mut Analysis) {
+    for finding in &mut analysis.findings {
+        let impact_text = rules::user_impact(finding.rule);
+        if !impact_text.is_empty() && !finding.message.contains(". ") {
+            finding.message.push(' ');
+            finding.message.push_str(impact_text);
+        }
+    }
+}
+
+/// If an earlier file creates the relation, no fix is offered: none is needed if that file is not deployed yet.
+fn qualify_for_earlier_file(analysis: &mut Analysis) {
+    let Some(relation) = analysis.earlier.take() else {
+        return;
+    };
+    analysis.fix = None;
+    for finding in &mut analysis.findings {
+        finding.message.push_str(&format!(
+            " (An earlier file creates {relation}: this finding applies if that file is already deployed.)"
+        ));
     }
 }
 
