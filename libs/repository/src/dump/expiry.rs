@@ -2,7 +2,7 @@
 
 use super::{Dump, dumps};
 use crate::error::Error;
-use crate::format::keys::is_key_of;
+use crate::format::key_owners::KeyOwner;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::ListedObject;
@@ -43,10 +43,9 @@ pub async fn expire_dumps(
     // because a retry finds the dump by its parts.
     for id in &expired {
         repository.delete(&incarnation.dump(id)).await?;
-        for data_key in &data_keys {
-            if is_key_of(&data_key.key, id) {
-                repository.delete(&data_key.key).await?;
-            }
+        let unneeded = repository.unneeded_data_keys(incarnation, &data_keys, id, Some(KeyOwner::Dump));
+        for path in unneeded.await? {
+            repository.delete(&path).await?;
         }
     }
     for object in &objects {

@@ -6,6 +6,7 @@ pub(super) mod encryption;
 #[cfg(test)]
 mod encryption_tests;
 pub(super) mod envelope;
+pub(super) mod key_owners;
 pub(super) mod keys;
 pub(super) mod layout;
 pub(super) mod part_encoder;

@@ -24,6 +24,7 @@ pub(super) mod wal_scan;
 
 use crate::error::{Error, Refusal};
 use crate::format::envelope::{Header, Kind, hash};
+use crate::format::key_owners::WAL_KEY_ID;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::CreateOutcome;
@@ -182,7 +183,7 @@ impl Repository {
     /// Returns a handle that encrypts WAL with a new random key (a data key), if the repository is encrypted. An
     /// archiver calls this once.
     pub async fn with_wal_data_key(&self, incarnation: &IncarnationKey) -> Result<Repository, Error> {
-        self.with_new_data_key(incarnation, "wal").await
+        self.with_new_data_key(incarnation, WAL_KEY_ID).await
     }
 
     /// Archives a file, and returns once it is durable. Idempotent: an existing object with the same content counts as

@@ -16,7 +16,6 @@ use super::{ABANDONED_BACKUP_MS, RetentionSnapshot};
 use crate::dump::{Dump, dumps};
 use crate::error::Error;
 use crate::format::envelope::{Kind, hash};
-use crate::format::keys::is_key_of;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::retention::RetentionPolicy;
@@ -278,16 +277,15 @@ impl AuxiliaryObjects {
     }
 }
 
-/// Deletes the data keys whose name prefix is `id`, if the item has one.
+/// Deletes the data keys of an item whose objects are gone. `id` is `None` for a kind without data keys.
 async fn delete_data_keys(sweeper: &mut Sweeper<'_>, id: Option<&str>) -> Result<(), Error> {
     let Some(id) = id else { return Ok(()) };
-    let keys = sweeper
-        .repository
-        .list(&sweeper.incarnation.keys())
-        .await?
-        .into_iter();
-    let matching = keys.map(|listed| listed.key).filter(|key| is_key_of(key, id));
-    sweeper.delete_all(matching.collect()).await
+    let (repository, incarnation) = (sweeper.repository, sweeper.incarnation);
+    let data_keys = repository.list(&incarnation.keys()).await?;
+    let unneeded = repository
+        .unneeded_data_keys(incarnation, &data_keys, id, None)
+        .await?;
+    sweeper.delete_all(unneeded).await
 }
 
 #[cfg(test)]
@@ -458,6 +456,44 @@ mod tests {
             remaining, expected,
             "only the items and their data keys are deleted"
         );
+    }
+
+    #[tokio::test]
+    async fn an_expired_drill_result_keeps_the_data_keys_of_others_with_its_id() {
+        let inner = Arc::new(InMemory::new());
+        let repository = open(Arc::clone(&inner) as Arc<dyn ObjectStore>).await;
+        dump(&repository, "kept", None, true).await;
+        for id in ["kept", "wal"] {
+            let result = br#"{"succeeded": true, "backup": "gone"}"#.to_vec();
+            let stored = repository.put_drill_result(&incarnation(), id, result).await;
+            stored.expect("store the drill result");
+        }
+        let data_keys = ["kept", "wal"].map(|id| incarnation().key(&format!("{id}-0123456789abcdef")));
+        for path in &data_keys {
+            let object = repository.encode_object(Kind::Key, path, BTreeMap::new(), b"{}", None);
+            let object = object.await.expect("encode the data key");
+            repository
+                .store
+                .create(path, object)
+                .await
+                .expect("create the data key");
+        }
+        for days in [366, 370] {
+            run(&repository, in_days(days), false)
+                .await
+                .expect("run retention");
+        }
+        let remaining = keys(&inner).await;
+        assert!(
+            !remaining.iter().any(|key| key.contains("/drills/")),
+            "{remaining:?}"
+        );
+        for needed in data_keys {
+            assert!(
+                remaining.contains(&needed),
+                "{needed} is missing from {remaining:?}"
+            );
+        }
     }
 
     #[tokio::test]

@@ -12,7 +12,7 @@ use crate::backup::attempts::attempts;
 use crate::backup::backup_metadata::backups_to_delete_from;
 use crate::error::Error;
 use crate::format::envelope::Kind;
-use crate::format::keys::is_key_of;
+use crate::format::key_owners::KeyOwner;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::retention::pins::{drill_proofs, pins};
@@ -344,12 +344,10 @@ impl Sweeper<'_> {
                 keys.push(listed.key);
             }
         }
-        for listed in data_keys {
-            // A client can choose the ID "wal", whose data keys are named like those of the WAL.
-            if id != "wal" && is_key_of(&listed.key, id) {
-                keys.push(listed.key.clone());
-            }
-        }
+        let unneeded =
+            self.repository
+                .unneeded_data_keys(self.incarnation, data_keys, id, Some(KeyOwner::Backup));
+        keys.extend(unneeded.await?);
         // An empty pin name gives the prefix of all pins of this backup.
         let pins = self.repository.list(&self.incarnation.pin(id, "")).await?;
         keys.extend(pins.into_iter().map(|listed| listed.key));
