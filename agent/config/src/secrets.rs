@@ -95,8 +95,8 @@ fn key_files(config: &NodeConfig) -> Vec<PathBuf> {
         let sslkey = follows.and_then(|site| site.tls.get("sslkey"));
         files.extend(sslkey.map(|file| postgres.data_dir.join(file)));
         files.extend(postgres.environment_file.clone());
-        for name in ["ssl_key_file", "krb_server_keyfile"] {
-            if let Some(file) = postgres.parameters.get(name) {
+        for (name, file) in &postgres.parameters {
+            if ["ssl_key_file", "krb_server_keyfile"].contains(&name.to_ascii_lowercase().as_str()) {
                 files.push(postgres.data_dir.join(file));
             }
         }

@@ -171,11 +171,21 @@ async fn print_server_log(data_dir: &Path, args: &Args) -> Result<(), Failure> {
     let path =
         newest_log().ok_or_else(|| Failure::local("the server has no log file yet, or it requires sudo"))?;
     let mut file = os_account::open(&path).map_err(failed)?;
-    let recent = os_account::read_log(&path, 0).map_err(failed)?;
-    file.seek(SeekFrom::End(0)).map_err(failed)?;
-    recent
-        .lines()
-        .skip(recent.lines().count().saturating_sub(args.lines))
+    // The recent lines and the following ones come from one descriptor, so that none is missed between them.
+    let size = file.metadata().map_err(failed)?.len();
+    let start = size.saturating_sub(limits::FILE_BYTES as u64);
+    file.seek(SeekFrom::Start(start)).map_err(failed)?;
+    let mut recent = Vec::new();
+    file.by_ref()
+        .take(size - start)
+        .read_to_end(&mut recent)
+        .map_err(failed)?;
+    let recent = String::from_utf8_lossy(&recent);
+    // A read that begins inside the file can begin inside a line.
+    let lines: Vec<&str> = recent.lines().skip(usize::from(start > 0)).collect();
+    lines[lines.len().saturating_sub(args.lines)..]
+        .iter()
+        .copied()
         .try_for_each(print)?;
     if !args.follow {
         return Ok(());

@@ -205,7 +205,7 @@ pub(super) fn loss_facts(safety: &Safety) -> Vec<(&'static str, String)> {
         let lost = safety
             .losses
             .iter()
-            .filter(|loss| loss.consequence == consequence);
+            .filter(|loss| loss.consequence == consequence && loss_label(loss) == label);
         let lost: Vec<&str> = lost.map(|loss| loss.lost.as_str()).collect();
         facts.push((label, format!("{}: {consequence}", lost.join(" or "))));
     }

@@ -172,12 +172,12 @@ impl Pusher {
         if let Some(local) = self.source.history_of(timeline) {
             return Ok(Some(local));
         }
-        let mut first_found = None;
         for repository in repositories {
-            let found = history_in(repository, incarnation, timeline).await?;
-            first_found = first_found.or(found);
+            if let Some(found) = history_in(repository, incarnation, timeline).await? {
+                return Ok(Some(found));
+            }
         }
-        Ok(first_found)
+        Ok(None)
     }
 
     /// Waits briefly for the primary to archive the same segment, and returns whether every repository has it. After
