@@ -7,6 +7,8 @@
 //! tables and their related objects (the `Selection`). Here an `Archive` is a custom-format dump, and an `Entry` is an
 //! item of its table of contents (`toc`), such as a table or an index.
 
+mod names;
+
 use super::request::{ExtractOutput, ExtractRequest, Target};
 use super::temp_server::{Environment, PlannedServer, RestoredServer};
 use crate::database_replacement::{self, LOAD_HINT, Replacement};
@@ -99,7 +101,7 @@ impl Replaced {
 
 pub(super) async fn run(globals: &Globals, request: &ExtractRequest) -> Result<(), Failure> {
     let format = globals.output;
-    let (database, tables) = database_and_tables(request)?;
+    let (database, tables) = names::database_and_tables(request)?;
     let environment = Environment::check(globals, request).await?;
     let CheckedOutput {
         sink,
@@ -505,62 +507,6 @@ fn table_option(relation: &Entry) -> OsString {
     )
 }
 
-/// Returns the database and its selected tables. An empty list selects the whole database.
-fn database_and_tables(request: &ExtractRequest) -> Result<(String, Vec<String>), Failure> {
-    if let Some(database) = &request.database {
-        return Ok((database.clone(), request.tables.clone()));
-    }
-    let mut selected_database: Option<String> = None;
-    let mut tables = Vec::new();
-    for table in &request.tables {
-        let (database, rest) = split_database_name(table)
-            .filter(|(_, rest)| rest.contains('.'))
-            .ok_or_else(|| {
-                Failure::usage(format!(
-                    "invalid value for --table: {table}; use DATABASE.SCHEMA.TABLE, or SCHEMA.TABLE with \
-                     --database, and quote names as in SQL"
-                ))
-            })?;
-        if selected_database
-            .as_ref()
-            .is_some_and(|selected| *selected != database)
-        {
-            return Err(Failure::usage(
-                "cannot extract tables from several databases: run the command once per database",
-            ));
-        }
-        selected_database = Some(database);
-        tables.push(rest.to_owned());
-    }
-    match selected_database {
-        Some(database) => Ok((database, tables)),
-        None => Err(Failure::usage("either --table or --database is required")),
-    }
-}
-
-/// Splits at the first dot outside quotes, and returns the unquoted database name and the rest. pg_dump parses schema
-/// and table names as SQL, but takes a database name literally.
-fn split_database_name(table: &str) -> Option<(String, &str)> {
-    let Some(quoted) = table.strip_prefix('"') else {
-        let (database, rest) = table.split_once('.')?;
-        return Some((database.to_owned(), rest));
-    };
-    let mut name = String::new();
-    let mut remainder = quoted;
-    loop {
-        let (part, after) = remainder.split_once('"')?;
-        name.push_str(part);
-        // A doubled quote stands for one quote in the name. A single one ends the name.
-        match after.strip_prefix('"') {
-            Some(more) => {
-                name.push('"');
-                remainder = more;
-            }
-            None => return Some((name, after.strip_prefix('.')?)),
-        }
-    }
-}
-
 /// Pipes the output of `dump` into `pg_restore`.
 fn pipe_dump(mut dump: Command, mut pg_restore: Command) -> Result<(), Failure> {
     let failed = |program: &'static str| {
@@ -582,32 +528,4 @@ fn pipe_dump(mut dump: Command, mut pg_restore: Command) -> Result<(), Failure> 
         hint: LOAD_HINT.to_owned(),
     })?;
     succeeded("pg_dump", dumped)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_quoted_database_names() {
-        for (table, database, rest) in [
-            ("shop.public.orders", "shop", "public.orders"),
-            ("my shop.public.orders", "my shop", "public.orders"),
-            (
-                r#""my shop"."My Schema"."Order Items""#,
-                "my shop",
-                r#""My Schema"."Order Items""#,
-            ),
-            (r#""a.b""c".public.t"#, r#"a.b"c"#, "public.t"),
-        ] {
-            assert_eq!(
-                split_database_name(table),
-                Some((database.to_owned(), rest)),
-                "{table}"
-            );
-        }
-        for table in ["orders", r#""shop"#, r#""shop"public.t"#] {
-            assert_eq!(split_database_name(table), None, "{table}");
-        }
-    }
 }
