@@ -105,8 +105,10 @@ pub(super) async fn index_state(worker: &Db, class: &StepClass) -> Result<IndexS
 
 /// Returns the part of an index definition that follows the table name.
 fn definition_suffix(definition: &str) -> &str {
-    definition
-        .find(" USING ")
+    let is_outside_quotes = |at: &usize| definition[..*at].matches('"').count().is_multiple_of(2);
+    let mut positions = definition.match_indices(" USING ").map(|(at, _)| at);
+    positions
+        .find(is_outside_quotes)
         .map_or(definition, |at| &definition[at..])
 }
 
@@ -185,6 +187,6 @@ mod tests {
             definition_suffix("CREATE INDEX i ON s.t USING btree (x)"),
             " USING btree (x)"
         );
-        assert!(definition_suffix(real).ends_with("USING btree (x) WHERE (y > 0)"));
+        assert_eq!(definition_suffix(real), " USING btree (x) WHERE (y > 0)");
     }
 }

@@ -8,8 +8,8 @@
 use super::references::Link;
 use super::{Catalog, Table};
 use crate::model::{Constraint, ConstraintKind, Expr, Name, rename_identifier};
-
-const REFERENCES: &str = "references";
+use squawk_lexer::{TokenKind, tokenize};
+use std::ops::Range;
 
 impl Catalog {
     pub(super) fn rename_table(&mut self, from: &Name, to: &Name) {
@@ -144,18 +144,39 @@ fn retarget_references(table: &mut Table, from: &Name, to: &Name) {
     }
 }
 
+/// Returns the byte range of each token, without whitespace and comments.
+fn token_ranges(sql: &str) -> impl Iterator<Item = Range<usize>> {
+    let mut end = 0;
+    tokenize(sql).filter_map(move |token| {
+        let start = end;
+        end += token.len as usize;
+        let is_blank = matches!(
+            token.kind,
+            TokenKind::Whitespace | TokenKind::LineComment | TokenKind::BlockComment { .. }
+        );
+        (!is_blank).then_some(start..end)
+    })
+}
+
 fn find_references_keyword(sql: &str) -> Option<usize> {
-    sql.to_ascii_lowercase().find(REFERENCES)
+    let keyword = token_ranges(sql).find(|range| sql[range.clone()].eq_ignore_ascii_case("references"));
+    keyword.map(|range| range.start)
 }
 
 /// Replaces the table name that follows `REFERENCES`.
 fn with_referenced_table(sql: &str, table: &Name) -> Option<String> {
-    let (head, rest) = sql.split_at(find_references_keyword(sql)? + REFERENCES.len());
-    let rest = rest.trim_start();
-    let table_name_end = rest
-        .find(|c: char| c.is_whitespace() || c == '(')
-        .unwrap_or(rest.len());
-    Some(format!("{head} {table}{}", &rest[table_name_end..]))
+    let keyword_at = find_references_keyword(sql)?;
+    let mut tokens = token_ranges(sql).skip_while(|range| range.start < keyword_at);
+    let keyword = tokens.next()?;
+    let mut last_part = tokens.next()?;
+    while tokens.next().is_some_and(|range| &sql[range] == ".") {
+        last_part = tokens.next()?;
+    }
+    Some(format!(
+        "{} {table}{}",
+        &sql[..keyword.end],
+        &sql[last_part.end..]
+    ))
 }
 
 /// Renames a column of `table` in `constraint`, if that is a foreign key that references the column.
@@ -204,5 +225,29 @@ fn rename_in_expr(expr: &mut Expr, from: &str, to: &str) {
 fn rename_in_names<'a>(names: impl Iterator<Item = &'a mut String>, from: &str, to: &str) {
     for name in names.filter(|name| *name == from) {
         to.clone_into(name);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_name_after_the_keyword_is_replaced() {
+        for (old, new) in [
+            (
+                "FOREIGN KEY (preferences_id) REFERENCES t",
+                "FOREIGN KEY (preferences_id) REFERENCES u",
+            ),
+            (
+                r#"FOREIGN KEY ("references") references s."a b"(id)"#,
+                r#"FOREIGN KEY ("references") references u(id)"#,
+            ),
+        ] {
+            assert_eq!(
+                with_referenced_table(old, &Name::plain("u")).as_deref(),
+                Some(new)
+            );
+        }
     }
 }

@@ -70,12 +70,25 @@ impl Cursor<'_, '_> {
         }
     }
 
-    /// Parses the text after DEFAULT. The first token belongs to the expression even if it looks like a clause.
+    /// Parses the text after DEFAULT. A keyword ends the expression only after a complete operand, so `NULL` is a
+    /// clause in `DEFAULT 0 NULL`, but not in `DEFAULT 'a' || NULL`.
     fn default_expr(&mut self) -> Expr {
         let start = self.rest();
-        self.step_over();
-        self.until(CLAUSE_KEYWORDS);
-        self.expr(before_null_clause(self.consumed_since(start)))
+        while !self.done() {
+            let is_complete = self
+                .consumed_since(start)
+                .last()
+                .is_some_and(|last| !needs_operand(last));
+            if is_complete && (self.at("null") || self.at_any(CLAUSE_KEYWORDS)) {
+                break;
+            }
+            if self.at("case") {
+                self.step_over_group("case", "end");
+            } else {
+                self.step_over();
+            }
+        }
+        self.expr(self.consumed_since(start))
     }
 
     /// Parses the text after GENERATED.
@@ -97,14 +110,13 @@ impl Cursor<'_, '_> {
     }
 }
 
-/// Cuts a default expression at a bare `NULL` clause, as in `DEFAULT 0 NULL`.
-fn before_null_clause<'w, 'a>(tokens: &'w [SqlToken<'a>]) -> &'w [SqlToken<'a>] {
-    let Some(null_at) = (1..tokens.len()).find(|at| tokens[*at].is("null")) else {
-        return tokens;
-    };
-    let previous = &tokens[null_at - 1];
-    let is_operand = previous.is("is") || previous.is("not") || previous.text == ",";
-    if is_operand { tokens } else { &tokens[..null_at] }
+/// Returns whether an expression cannot end with `token`: an operator, a dot, or the `FROM` of `IS DISTINCT FROM`.
+fn needs_operand(token: &SqlToken<'_>) -> bool {
+    token.is("from")
+        || token
+            .text
+            .chars()
+            .all(|character| "+-*/<>=~!@#%^&|`?.:".contains(character))
 }
 
 /// Returns the placeholder type for a column of a partition or typed table, whose type is defined elsewhere.
@@ -114,5 +126,35 @@ fn untyped() -> TypeName {
         mods: Vec::new(),
         array: false,
         sql: String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::model::StatementKind;
+
+    #[test]
+    fn a_default_ends_where_the_next_clause_begins() {
+        for default in [
+            "0",
+            "NULL",
+            "NULL::text",
+            "'a' || NULL",
+            "1 IS DISTINCT FROM NULL",
+            "coalesce(NULL, random())",
+            "ARRAY[NULL, random()]",
+            "CASE WHEN random() < 0.5 THEN NULL ELSE 1 END",
+            "CASE WHEN random() IS NOT NULL THEN CASE WHEN true THEN 'a' END COLLATE \"C\" END",
+        ] {
+            for clause in ["", "NULL", "NOT NULL", "UNIQUE", "NULL CHECK (c IS NULL)"] {
+                let sql = format!("CREATE TABLE t (c text DEFAULT {default} {clause}, d int)");
+                let script = crate::parse::script(&sql);
+                let StatementKind::CreateTable { columns, .. } = &script.statements[0].kind else {
+                    panic!("could not parse {sql}");
+                };
+                let parsed = columns[0].default.as_ref().map(|expr| expr.sql.as_str());
+                assert_eq!((parsed, columns.len()), (Some(default), 2), "{sql}");
+            }
+        }
     }
 }

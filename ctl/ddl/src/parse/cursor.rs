@@ -81,7 +81,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         alternatives.iter().any(|tokens| self.eat(tokens))
     }
 
-    /// Consumes and returns the tokens before the first of `stops` that is outside parentheses.
+    /// Consumes and returns the tokens before the first of `stops` that is outside parentheses and brackets.
     pub fn until(&mut self, stops: &[&str]) -> &'w [SqlToken<'a>] {
         let begin = self.at;
         while !self.done() && !stops.iter().any(|stop| self.at(stop)) {
@@ -90,12 +90,26 @@ impl<'w, 'a> Cursor<'w, 'a> {
         &self.tokens[begin..self.at]
     }
 
-    /// Consumes one token or a whole parenthesized group.
+    /// Consumes one token, or a whole group in parentheses or brackets.
     pub fn step_over(&mut self) {
-        if self.at("(") {
+        if self.at("[") {
+            self.step_over_group("[", "]");
+        } else if self.at("(") {
             self.parens();
         } else {
             self.next();
+        }
+    }
+
+    /// Consumes the tokens from `open`, which comes next, through the matching `close`.
+    pub fn step_over_group(&mut self, open: &str, close: &str) {
+        let mut depth = 0_usize;
+        while let Some(token) = self.next() {
+            depth += usize::from(token.is(open));
+            depth = depth.saturating_sub(usize::from(token.is(close)));
+            if depth == 0 {
+                return;
+            }
         }
     }
 
@@ -119,7 +133,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         &self.tokens[begin.min(self.at)..self.at]
     }
 
-    /// Splits the remaining tokens at commas outside parentheses.
+    /// Splits the remaining tokens at commas outside parentheses and brackets.
     pub fn list(&self) -> Vec<Cursor<'w, 'a>> {
         let mut parts = Vec::new();
         let mut rest = *self;

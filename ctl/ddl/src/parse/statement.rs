@@ -312,7 +312,7 @@ impl Cursor<'_, '_> {
 
     /// Parses the text after REINDEX.
     fn reindex(&mut self) -> StatementKind {
-        let options = self.parens();
+        let has_concurrent_option = self.has_option(&["concurrently"]);
         let target = if self.eat("index") {
             ReindexTarget::Index
         } else if self.eat("table") {
@@ -324,7 +324,7 @@ impl Cursor<'_, '_> {
             self.next();
             ReindexTarget::Database
         };
-        let concurrently = self.eat("concurrently") || options.iter().any(|word| word.is("concurrently"));
+        let concurrently = self.eat("concurrently") || has_concurrent_option;
         StatementKind::Reindex {
             target,
             name: self.name(),

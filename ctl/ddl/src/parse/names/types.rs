@@ -51,7 +51,7 @@ impl Cursor<'_, '_> {
             "double" => (vec![first_word], "precision"),
             "character" | "char" | "bit" => (vec![first_word], "varying"),
             "nchar" => (vec!["character".to_owned()], "varying"),
-            "national" => (Vec::from_iter(self.ident()), "varying"),
+            "national" if self.at_any(&["character", "char"]) => (Vec::from_iter(self.ident()), "varying"),
             _ => return vec![first_word],
         };
         if self.at(continuation) {

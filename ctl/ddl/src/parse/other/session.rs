@@ -140,9 +140,9 @@ impl Cursor<'_, '_> {
         let table = if self.eat_any(&["table", "view", "materialized view", "index", "sequence"]) {
             self.name()
         } else if self.eat("column") {
-            // `table.column` parses like a schema-qualified name, so the table ends up in `schema`.
-            let full = self.name()?;
-            full.schema.clone().map(Name::plain)
+            // Leave out the dot and the column at the end of the name.
+            let name = self.until(&["is"]);
+            self.subcursor(&name[..name.len().saturating_sub(2)]).name()
         } else if self.eat("constraint") {
             self.ident();
             self.eat("on");
