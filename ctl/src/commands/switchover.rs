@@ -17,12 +17,12 @@ use proto::control::{PlanSwitchoverRequest, Progress, SwitchoverRequest};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pgctl switchover                # to the most advanced synchronous standby, after confirmation
+  pgctl switchover                # to the best synchronous standby, after confirmation
   pgctl switchover --to n2 --yes  # without confirmation
   pgctl switchover --at '2027-01-10 02:00+01'
   pgctl switchover --cancel")]
 pub struct Args {
-    /// Node to promote (default: the most advanced synchronous standby)
+    /// Node to promote (default: the best synchronous standby, by health, slots, priority, site and WAL)
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
     /// Schedule the switchover (date, time and time zone); it is canceled if no node is eligible within ten minutes
@@ -31,7 +31,7 @@ pub struct Args {
     /// Cancel the switchover that is being prepared, or else the one scheduled with --at
     #[arg(long, conflicts_with_all = ["at", "to"])]
     cancel: bool,
-    /// Allow a target without copies of the primary's logical replication slots; their consumers lose the slot position
+    /// Allow a target that lacks replication slots of the primary; their consumers lose the slot position
     #[arg(long, conflicts_with_all = ["at", "cancel"])]
     lose_slots: bool,
     /// Do not prompt for confirmation
@@ -48,10 +48,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         return schedule_or_cancel(ctx, args, due).await;
     }
     let cluster = ctx.session.cluster().await?;
-    let target = args
-        .to
-        .as_deref()
-        .unwrap_or("the most advanced synchronous standby");
+    let target = args.to.as_deref().unwrap_or("the best synchronous standby");
     let from = if cluster.holder.is_empty() {
         "no primary"
     } else {
