@@ -41,9 +41,19 @@ impl Entry<'_> {
     }
 }
 
+/// Returns whether the lines that follow a message say that PL/pgSQL's `RAISE` wrote it.
+fn is_raised_by_function(following: &[&str]) -> bool {
+    following
+        .iter()
+        .filter_map(|line| Entry::parse(line))
+        .find(|entry| !matches!(entry.severity, "DETAIL" | "HINT"))
+        .is_some_and(|entry| entry.severity == "CONTEXT" && entry.message.ends_with(" at RAISE"))
+}
+
 pub(super) fn filter(log: &str) -> String {
     let (mut output, mut omitted, mut explains_kept) = (String::new(), 0_u64, false);
-    for line in log.lines() {
+    let lines: Vec<&str> = log.lines().collect();
+    for (at, line) in lines.iter().enumerate() {
         let Some(entry) = Entry::parse(line) else {
             omitted += 1;
             continue;
@@ -52,7 +62,7 @@ pub(super) fn filter(log: &str) -> String {
         let is_kept = match entry.severity {
             // A client cannot raise a PANIC.
             "PANIC" => true,
-            "LOG" | "WARNING" | "ERROR" | "FATAL" => is_known,
+            "LOG" | "WARNING" | "ERROR" | "FATAL" => is_known && !is_raised_by_function(&lines[at + 1..]),
             "DETAIL" | "HINT" => explains_kept,
             _ => false,
         };
@@ -95,6 +105,7 @@ mod tests {
             "ERROR:  invalid input syntax for type integer: \"MARKER\"",
             "ERROR:  duplicate key value violates unique constraint \"k\"\nDETAIL:  Key (a)=(MARKER) already exists.",
             "ERROR:  MARKER\nHINT:  MARKER\nCONTEXT:  COPY t, line 1: \"MARKER\"\nSTATEMENT:  MARKER",
+            "ERROR:  could not remove MARKER\nDETAIL:  MARKER\nCONTEXT:  PL/pgSQL function f() line 3 at RAISE",
             "MARKER@db LOG:  checkpoint starting: time",
             "LOG:  parameter \"primary_conninfo\" changed to \"host=a MARKER\"",
             "LOG:  archive command failed with exit code 1\nDETAIL:  The failed archive command was: put MARKER\nMARKER",
