@@ -150,18 +150,28 @@ async fn data_of_another_major_version_is_untouched() -> Result<()> {
     let other = binaries::postgres_bin_dirs()?.into_iter().next();
     let newest = binaries::newest_postgres()?;
     if let Some(other) = other.filter(|other| *other != newest) {
-        let set = |cluster: &mut Cluster, bin_dir: &Path| {
-            if let Some(postgres) = &mut cluster.node_mut("n1").config.postgres {
-                postgres.bin_dir = bin_dir.to_owned();
-            }
-        };
-        set(&mut cluster, &other);
-        expect_startup_failure(&mut cluster, &[original.trim(), "bin_dir"]).await?;
-        set(&mut cluster, &newest);
+        // This mistake is in `node.toml`, so the agent reports it and starts with the last valid file.
+        if let Some(postgres) = &mut cluster.node_mut("n1").config.postgres {
+            postgres.bin_dir = other;
+        }
+        cluster.node_mut("n1").start().await?;
+        cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+        let log = cluster.node("n1").log_tail(1_000);
+        let report = log
+            .lines()
+            .rfind(|line| line.contains("last valid node configuration"));
+        ensure!(
+            report.is_some_and(|line| line.contains(original.trim()) && line.contains("bin_dir")),
+            "the version mismatch is not reported in:\n{log}"
+        );
     } else {
         lab::skip("two-postgresql-versions", "only one version was found");
+        cluster.node_mut("n1").start().await?;
+        cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     }
-    cluster.node_mut("n1").start().await?;
-    cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+    ensure!(
+        fs::read_to_string(&version)? == original,
+        "PG_VERSION has changed"
+    );
     Ok(())
 }
