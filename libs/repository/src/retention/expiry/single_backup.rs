@@ -16,6 +16,7 @@ use crate::retention::{
     ExpiredBackup, KeepReason, RestoreWindow, RetentionDecision, RetentionInput, RetentionPolicy, decide,
 };
 use serde::Serialize;
+use std::collections::BTreeSet;
 
 /// The backups that the cluster's agents report as running.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -57,6 +58,14 @@ pub struct DeletionPlan {
     pub after: Vec<RestoreWindow>,
 }
 
+/// The result of looking up the backup to delete.
+enum Lookup {
+    /// The repository has no object of the backup.
+    Missing,
+    Blocked(Obstacle),
+    Deletable(ExpiringBackup),
+}
+
 /// Checks whether backup `id` may be deleted, without changing anything. Returns `None` if the repository has no object
 /// of that backup.
 ///
@@ -70,10 +79,10 @@ pub async fn plan_deletion(
     now_ms: i64,
 ) -> Result<Option<Result<DeletionPlan, Obstacle>>, Error> {
     let snapshot = RetentionSnapshot::load(repository, incarnation, &running.backups).await?;
-    let target = match select(&snapshot, id, running, now_ms) {
-        None => return Ok(None),
-        Some(Err(obstacle)) => return Ok(Some(Err(obstacle))),
-        Some(Ok(target)) => target,
+    let target = match look_up(&snapshot, id, running, now_ms) {
+        Lookup::Missing => return Ok(None),
+        Lookup::Blocked(obstacle) => return Ok(Some(Err(obstacle))),
+        Lookup::Deletable(target) => target,
     };
     let decision = RetentionDecision {
         expired: vec![ExpiredBackup {
@@ -118,10 +127,10 @@ async fn delete_once(
 ) -> Result<Result<(), Obstacle>, Error> {
     let policy = RetentionPolicy::default();
     let snapshot = RetentionSnapshot::load(repository, incarnation, &running.backups).await?;
-    let target = match select(&snapshot, id, running, now_ms) {
-        None => return Ok(Ok(())),
-        Some(Err(obstacle)) => return Ok(Err(obstacle)),
-        Some(Ok(target)) => target,
+    let target = match look_up(&snapshot, id, running, now_ms) {
+        Lookup::Missing => return Ok(Ok(())),
+        Lookup::Blocked(obstacle) => return Ok(Err(obstacle)),
+        Lookup::Deletable(target) => target,
     };
     // A marker that cannot be removed would block pins.
     repository.check_may_delete(incarnation).await?;
@@ -135,51 +144,57 @@ async fn delete_once(
         has_spared_parent: false,
         progress: &|_| {},
     };
-    let deletable = |input: &RetentionInput<'_>| {
-        obstacle(input, id)
-            .is_none()
-            .then(|| id.to_owned())
-            .into_iter()
-            .collect()
+    // The sweeper repeats the check after it has announced the deletion with a marker.
+    let still_deletable = |input: &RetentionInput<'_>| match obstacle_of_finished(input, id) {
+        Some(_) => BTreeSet::new(),
+        None => BTreeSet::from([id.to_owned()]),
     };
-    sweeper.sweep(&snapshot, &[target], &deletable).await?;
+    sweeper.sweep(&snapshot, &[target], &still_deletable).await?;
     let deferred = sweeper.deferred.pop();
     Ok(deferred.map_or(Ok(()), |it| Err(Obstacle::Changed(it.why))))
 }
 
-/// Finds backup `id` among the finished, unfinished and partly deleted ones, and checks that it may be deleted.
-fn select(
+/// Finds backup `id` among the finished, damaged, partly deleted and unfinished ones, and checks that it may be deleted.
+fn look_up(snapshot: &RetentionSnapshot, id: &str, running: &RunningWork, now_ms: i64) -> Lookup {
+    let unfinished = snapshot.unfinished.get(id);
+    let mut target = ExpiringBackup {
+        backup: id.to_owned(),
+        finished: false,
+        stored_bytes: unfinished.map_or(0, |it| it.stored_bytes),
+        marked_ms: None,
+        due_ms: now_ms,
+    };
+    let obstacle = if let Some(entry) = snapshot.backups.iter().find(|entry| entry.id == id) {
+        target.finished = true;
+        target.stored_bytes = entry.stored_bytes;
+        obstacle_of_finished(&snapshot.input(now_ms), id)
+    } else if snapshot.damaged.contains(id) {
+        target.finished = true;
+        obstacle_of_damaged(&snapshot.input(now_ms), id)
+    } else if snapshot.deletions_begun.contains_key(id) {
+        None
+    } else if unfinished.is_some() {
+        obstacle_of_unfinished(snapshot, id, running, now_ms)
+    } else {
+        return Lookup::Missing;
+    };
+    match obstacle {
+        Some(obstacle) => Lookup::Blocked(obstacle),
+        None => Lookup::Deletable(target),
+    }
+}
+
+/// Returns the reason to keep the unfinished backup `id`.
+fn obstacle_of_unfinished(
     snapshot: &RetentionSnapshot,
     id: &str,
     running: &RunningWork,
     now_ms: i64,
-) -> Option<Result<ExpiringBackup, Obstacle>> {
-    let target = |finished, stored_bytes| ExpiringBackup {
-        backup: id.to_owned(),
-        finished,
-        stored_bytes,
-        marked_ms: None,
-        due_ms: now_ms,
-    };
-    if let Some(entry) = snapshot.backups.iter().find(|entry| entry.id == id) {
-        return Some(obstacle(&snapshot.input(now_ms), id).map_or(Ok(target(true, entry.stored_bytes)), Err));
-    }
-    let stored_bytes = snapshot.unfinished.get(id).map(|it| it.stored_bytes);
-    if snapshot.damaged.contains(id) {
-        let obstacle = obstacle_of_damaged(&snapshot.input(now_ms), id);
-        return Some(obstacle.map_or(Ok(target(true, stored_bytes.unwrap_or(0))), Err));
-    }
-    if snapshot.deletions_begun.contains_key(id) {
-        return Some(Ok(target(false, stored_bytes.unwrap_or(0))));
-    }
-    let stored_bytes = stored_bytes?;
+) -> Option<Obstacle> {
     // Any running backup can be about to resume this one.
-    let is_idle = running.is_complete && running.backups.is_empty();
+    let is_cluster_idle = running.is_complete && running.backups.is_empty();
     let is_abandoned = snapshot.abandoned(now_ms).any(|(other, _)| other == id);
-    Some(match is_idle || is_abandoned {
-        true => Ok(target(false, stored_bytes)),
-        false => Err(Obstacle::Running),
-    })
+    (!is_cluster_idle && !is_abandoned).then_some(Obstacle::Running)
 }
 
 /// Returns the reason to keep backup `id`, whose metadata is damaged.
@@ -191,6 +206,7 @@ fn obstacle_of_damaged(input: &RetentionInput<'_>, id: &str) -> Option<Obstacle>
     if pins.any(|pin| pin.until_ms.is_none_or(|until| until > input.now_ms)) {
         return Some(Obstacle::Pinned);
     }
+    // Follow the parent IDs directly, because the damaged backup itself is not in `input.backups`.
     let mut dependents = Vec::new();
     for entry in input.backups {
         if entry
@@ -205,18 +221,12 @@ fn obstacle_of_damaged(input: &RetentionInput<'_>, id: &str) -> Option<Obstacle>
 }
 
 /// Returns the most lasting reason to keep the finished backup `id`.
-fn obstacle(input: &RetentionInput<'_>, id: &str) -> Option<Obstacle> {
+fn obstacle_of_finished(input: &RetentionInput<'_>, id: &str) -> Option<Obstacle> {
     // A policy without rules keeps only what every policy keeps.
     let kept = decide(&RetentionPolicy::default(), input).kept;
     let reasons = kept.iter().filter(|it| it.backup == id);
     let reasons: Vec<&KeepReason> = reasons.flat_map(|it| &it.reasons).collect();
-    let chains = Chains::new(input.backups);
-    let dependents = input
-        .backups
-        .iter()
-        .rev()
-        .filter(|entry| entry.id != id && chains.ancestry(&entry.id).any(|it| it.id == id));
-    let dependents: Vec<String> = dependents.map(|entry| entry.id.clone()).collect();
+    let dependents = dependents_newest_first(input, id);
     // A backup whose WAL arrives during its deletion must not become the one that a concurrent expiration relies on.
     let ended_ms = input.backups.iter().find(|entry| entry.id == id)?.ended_ms;
     let complete = complete_backups(input.backups, input.inventory);
@@ -234,4 +244,14 @@ fn obstacle(input: &RetentionInput<'_>, id: &str) -> Option<Obstacle> {
         KeepReason::UnderWay => Some(Obstacle::Running),
         _ => Some(Obstacle::Newest),
     })
+}
+
+/// Returns the incremental backups that depend on the finished backup `id`, directly or not.
+fn dependents_newest_first(input: &RetentionInput<'_>, id: &str) -> Vec<String> {
+    let chains = Chains::new(input.backups);
+    let newest_first = input.backups.iter().rev();
+    newest_first
+        .filter(|entry| entry.id != id && chains.ancestry(&entry.id).any(|it| it.id == id))
+        .map(|entry| entry.id.clone())
+        .collect()
 }
