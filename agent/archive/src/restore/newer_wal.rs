@@ -1,4 +1,6 @@
-//! Finds the archived WAL that continues a survivor's own after a lost majority, and copies it to `pg_wal`.
+//! Extends the WAL of a node that has survived the loss of the majority with newer WAL from the archive.
+//!
+//! `survey_repositories` reports how far each repository reaches, and `copy_newer_wal` copies from one to `pg_wal`.
 //!
 //! Invariant: only WAL of one timeline history that contains the survivor's end of WAL is copied, in order and in whole
 //! files. An interrupted copy therefore leaves a valid data directory.
@@ -25,73 +27,125 @@ use units::Size;
 /// How long the listing of a repository may take.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// A repository, opened for this cluster's incarnation.
+struct WalSource {
+    repository: Repository,
+    incarnation: IncarnationKey,
+}
+
+impl WalSource {
+    async fn fetch(&self, name: WalName) -> Result<Vec<u8>, RestoreError> {
+        Ok(self.repository.get_wal(&self.incarnation, name).await?.content)
+    }
+}
+
+/// A WAL segment in the archive.
+#[derive(Clone, Copy)]
+struct ArchivedSegment {
+    timeline: TimelineId,
+    number: u64,
+}
+
+impl ArchivedSegment {
+    fn name(self, segment_bytes: u64) -> WalName {
+        WalName::Segment(Segment::numbered(self.timeline, self.number, segment_bytes))
+    }
+
+    fn end(self, segment_bytes: u64) -> Position {
+        Position {
+            timeline: self.timeline,
+            lsn: Lsn((self.number + 1) * segment_bytes),
+        }
+    }
+}
+
 impl Archive {
     /// Opens the repository `name` as its owner.
-    async fn open_named(
-        &self,
-        name: &str,
-        system_id: SystemId,
-    ) -> Result<(Repository, IncarnationKey), RestoreError> {
+    async fn open_wal_source(&self, name: &str, system_id: SystemId) -> Result<WalSource, RestoreError> {
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
         let names = self.config.repositories.iter().map(|it| it.name.clone());
         let others = names.filter(|other| other != name).collect();
         let (mut usable, error) = self.repository_set.usable_without(&incarnation, &others).await;
         match usable.pop() {
-            Some(opened) => Ok((opened.plain, incarnation)),
+            Some(opened) => Ok(WalSource {
+                repository: opened.plain,
+                incarnation,
+            }),
             None => Err(error.map_or(RestoreError::NoRepository, RestoreError::from)),
         }
     }
 
+    /// Returns the survey of each repository, or its error message, by repository name.
     pub(super) async fn survey_repositories(
         &self,
         state: &ClusterState,
-        own: Option<&WalEnd>,
+        local_end: Option<&WalEnd>,
     ) -> BTreeMap<String, Result<RepositorySurvey, String>> {
         let surveys = self.config.repositories.iter().map(|config| async {
-            let survey = tokio::time::timeout(SURVEY_TIMEOUT, self.survey_one(&config.name, state, own));
+            let survey = tokio::time::timeout(
+                SURVEY_TIMEOUT,
+                self.survey_repository(&config.name, state, local_end),
+            );
             let survey = survey.await.unwrap_or(Err(RestoreError::ListingTimeout));
             (config.name.clone(), survey.map_err(|error| error.to_string()))
         });
         join_all(surveys).await.into_iter().collect()
     }
 
-    async fn survey_one(
+    async fn survey_repository(
         &self,
         name: &str,
         state: &ClusterState,
-        own: Option<&WalEnd>,
+        local_end: Option<&WalEnd>,
     ) -> Result<RepositorySurvey, RestoreError> {
         let system_id = state.system_id.ok_or(RestoreError::NoRepository)?;
-        let (repository, incarnation) = self.open_named(name, system_id).await?;
+        let WalSource {
+            repository,
+            incarnation,
+        } = self.open_wal_source(name, system_id).await?;
         let inventory = inventory(&repository, &incarnation).await?;
         let record = latest_record(&repository, &incarnation).await?.record;
         // An open handle does not notice that its directory was unmounted or its incarnation taken over.
         repository.check_still_owned().await?;
         let timelines = inventory.timelines().into_iter().collect();
-        let inventory = granted_part(inventory, state);
-        let last = own.and_then(|own| continuation(&inventory, own).pop());
+        let inventory = without_manual_promotions(inventory, state);
+        let last = local_end.and_then(|local_end| continuation(&inventory, local_end).pop());
         Ok(RepositorySurvey {
             timelines,
             marks: inventory.marks.clone(),
             end: archive_end(&inventory),
-            reachable: last.map(|(timeline, number)| segment_end(&inventory, timeline, number)),
+            reachable: last.map(|segment| segment.end(inventory.segment_bytes)),
             archived_ms: inventory.written_ms.values().copied().max(),
             record,
         })
     }
 
-    /// Copies the WAL that continues `own`. The server must be stopped.
+    /// Copies the WAL that continues `local_end`. The server must be stopped.
     pub(super) async fn copy_newer_wal(
         &self,
         name: &str,
         state: &ClusterState,
-        own: &WalEnd,
+        local_end: &WalEnd,
     ) -> Result<(), RestoreError> {
         let system_id = state.system_id.ok_or(RestoreError::NoRepository)?;
-        let (repository, incarnation) = self.open_named(name, system_id).await?;
-        let inventory = granted_part(inventory(&repository, &incarnation).await?, state);
-        let segments = continuation(&inventory, own);
-        let needed = segments.len() as u64 * inventory.segment_bytes;
+        let source = self.open_wal_source(name, system_id).await?;
+        let inventory = inventory(&source.repository, &source.incarnation).await?;
+        let inventory = without_manual_promotions(inventory, state);
+        let segments = continuation(&inventory, local_end);
+        self.check_space_for_wal(segments.len() as u64 * inventory.segment_bytes)?;
+        let mut previous_timeline = local_end.history.timeline;
+        for segment in segments {
+            self.copy_segment(&source, segment.name(inventory.segment_bytes), system_id)
+                .await?;
+            self.copy_history_files(&source, &inventory, previous_timeline, segment.timeline)
+                .await?;
+            previous_timeline = segment.timeline;
+            agent_ports::failpoint::reach("recovery-segment-fetched");
+        }
+        Ok(())
+    }
+
+    fn check_space_for_wal(&self, needed: u64) -> Result<(), RestoreError> {
         let free = free_bytes(&self.config.data_dir.join("pg_wal"))?;
         if needed > free {
             return Err(RestoreError::NoSpaceForWal {
@@ -99,36 +153,48 @@ impl Archive {
                 free: Size(free),
             });
         }
-        let mut reached = own.history.timeline;
-        for (timeline, number) in segments {
-            let name = WalName::Segment(Segment::numbered(timeline, number, inventory.segment_bytes));
-            let content = repository.get_wal(&incarnation, name).await?.content;
-            // The file may replace the only other copy of its first records.
-            if let Some(damage) = WalFileContent::check(name, system_id, content.clone())?.damage() {
-                return Err(damage.into());
+        Ok(())
+    }
+
+    /// Checks a segment before installing it, because it may replace the only other copy of its first records.
+    async fn copy_segment(
+        &self,
+        source: &WalSource,
+        name: WalName,
+        system_id: SystemId,
+    ) -> Result<(), RestoreError> {
+        let content = source.fetch(name).await?;
+        if let Some(damage) = WalFileContent::check(name, system_id, content.clone())?.damage() {
+            return Err(damage.into());
+        }
+        self.install_wal(name, content).await?;
+        Ok(())
+    }
+
+    /// Provides a history file for each timeline after `previous`, up to and including `new`. PostgreSQL probes
+    /// consecutive history files, so a timeline outside the history of `new` needs a placeholder, and `new` comes last.
+    async fn copy_history_files(
+        &self,
+        source: &WalSource,
+        inventory: &Inventory,
+        previous: TimelineId,
+        new: TimelineId,
+    ) -> Result<(), RestoreError> {
+        let new_history = inventory.histories.get(&new);
+        for timeline in (previous.0 + 1..=new.0).map(TimelineId) {
+            let name = WalName::History(timeline);
+            if new_history.is_some_and(|history| history.end_of(timeline).is_some()) {
+                let content = source.fetch(name).await?;
+                self.install_wal(name, content).await?;
+            } else if local_wal::history(&self.config.data_dir, timeline).is_none() {
+                self.install_wal(name, TimelineHistory::PLACEHOLDER.into())
+                    .await?;
             }
-            self.install_wal(name, content).await?;
-            // PostgreSQL probes consecutive history files, so the new timeline's comes last.
-            for between in (reached.0 + 1..=timeline.0).map(TimelineId) {
-                let name = WalName::History(between);
-                if inventory
-                    .histories
-                    .get(&timeline)
-                    .is_some_and(|it| it.end_of(between).is_some())
-                {
-                    self.install_wal(name, repository.get_wal(&incarnation, name).await?.content)
-                        .await?;
-                } else if local_wal::history(&self.config.data_dir, between).is_none() {
-                    self.install_wal(name, TimelineHistory::PLACEHOLDER.into())
-                        .await?;
-                }
-            }
-            reached = timeline;
-            agent_ports::failpoint::reach("recovery-segment-fetched");
         }
         Ok(())
     }
 
+    /// Writes a file to `pg_wal` atomically and durably.
     async fn install_wal(&self, name: WalName, content: Vec<u8>) -> Result<(), FileError> {
         let directory = self.config.data_dir.join("pg_wal");
         let path = directory.join(name.to_string());
@@ -151,7 +217,7 @@ impl Archive {
 }
 
 /// Removes what manually promoted servers have archived, which would otherwise pass for the newest timeline.
-fn granted_part(mut inventory: Inventory, state: &ClusterState) -> Inventory {
+fn without_manual_promotions(mut inventory: Inventory, state: &ClusterState) -> Inventory {
     let granted = state.granted_among(inventory.timelines(), &inventory.marks);
     inventory
         .segments
@@ -162,11 +228,6 @@ fn granted_part(mut inventory: Inventory, state: &ClusterState) -> Inventory {
     inventory
 }
 
-fn segment_end(inventory: &Inventory, timeline: TimelineId, number: u64) -> Position {
-    let lsn = Lsn((number + 1) * inventory.segment_bytes);
-    Position { timeline, lsn }
-}
-
 /// Returns the end of the last archived segment in the newest timeline's history.
 fn archive_end(inventory: &Inventory) -> Option<Position> {
     let newest = inventory.newest_timeline()?;
@@ -175,25 +236,33 @@ fn archive_end(inventory: &Inventory) -> Option<Position> {
             Some(history) => history.end_of(timeline)?,
             None => Lsn(u64::MAX),
         };
-        let last = numbers
+        let number = numbers
             .range(0..=inventory.segment_number(fork).checked_sub(1)?)
             .next_back()?;
-        Some(segment_end(inventory, timeline, last))
+        Some(ArchivedSegment { timeline, number }.end(inventory.segment_bytes))
     })
 }
 
-/// Lists the segments that lead from `own` toward the newest timeline, up to the first gap.
-fn continuation(inventory: &Inventory, own: &WalEnd) -> Vec<(TimelineId, u64)> {
-    let from = own.history.timeline;
+/// Lists the segments that lead from `local_end` toward the newest timeline, up to the first gap.
+fn continuation(inventory: &Inventory, local_end: &WalEnd) -> Vec<ArchivedSegment> {
+    let from = local_end.history.timeline;
     // A manual promotion can have used the same timeline number at another position.
-    let is_same_timeline = inventory.histories.get(&from).is_none_or(|it| *it == own.history);
+    let is_same_timeline = inventory
+        .histories
+        .get(&from)
+        .is_none_or(|it| *it == local_end.history);
     let newest = inventory.newest_timeline().filter(|_| is_same_timeline);
-    let ranges = newest.and_then(|to| inventory.recovery_ranges(from, own.lsn, to));
+    let ranges = newest.and_then(|to| inventory.recovery_ranges(from, local_end.lsn, to));
     ranges
         .into_iter()
         .flatten()
-        .flat_map(|range| (range.first..=range.last).map(move |number| (range.timeline, number)))
-        .take_while(|(timeline, number)| inventory.has(*timeline, *number))
+        .flat_map(|range| {
+            (range.first..=range.last).map(move |number| ArchivedSegment {
+                timeline: range.timeline,
+                number,
+            })
+        })
+        .take_while(|segment| inventory.has(segment.timeline, segment.number))
         .collect()
 }
 
@@ -225,17 +294,17 @@ mod tests {
             (5, "1\t0/3000200", 4 * SEGMENT, &[]),
             (9, "1\t0/3000100", 4 * SEGMENT, &[]),
         ] {
-            let own = WalEnd {
+            let local_end = WalEnd {
                 history: TimelineHistory::parse(TimelineId(timeline), history).unwrap(),
                 lsn: Lsn(lsn),
                 last_crc: None,
             };
-            let found = continuation(&archive(&[3, 4, 6]), &own);
+            let found = continuation(&archive(&[3, 4, 6]), &local_end);
             let found: Vec<_> = found
                 .iter()
-                .map(|(timeline, number)| (timeline.0, *number))
+                .map(|segment| (segment.timeline.0, segment.number))
                 .collect();
-            assert_eq!(found, expected, "{own:?}");
+            assert_eq!(found, expected, "{local_end:?}");
         }
     }
 
