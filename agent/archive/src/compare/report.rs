@@ -1,4 +1,8 @@
-//! Turns the findings of one comparison into its result, and into the cluster's record of the rotation.
+//! Reports the findings of one comparison of a backup or a standby with the primary.
+//!
+//! A comparison covers only a range of the tables, and the next one continues after it. A full pass over all tables is a
+//! rotation. The caller gets a `Comparison`. The cluster state gets a `ComparisonRecord`, which holds the progress of the
+//! rotation and the differences that are not known to be repaired.
 
 use super::CompareError;
 use crate::Archive;
@@ -22,7 +26,11 @@ const MAX_DIFFERENCES: usize = 20;
 const MAX_NOT_COMPARED: usize = 100;
 /// The number of differences that the summary names.
 const NAMED_DIFFERENCES: usize = 3;
+
+// The values of `Comparison::outcome`.
 pub(crate) const DIFFERENT: &str = "different";
+const EQUAL: &str = "equal";
+const NOT_COMPARED: &str = "not-compared";
 
 /// What was compared with the primary.
 pub(crate) enum Subject {
@@ -68,7 +76,7 @@ impl Subject {
         differences
     }
 
-    fn record<'a>(&self, state: &'a ClusterState) -> Option<&'a ComparisonRecord> {
+    fn last_record<'a>(&self, state: &'a ClusterState) -> Option<&'a ComparisonRecord> {
         state
             .jobs
             .comparisons
@@ -95,10 +103,16 @@ pub(crate) struct Findings {
     pub not_compared: Vec<(TablePosition, String)>,
 }
 
+/// The values of the fields with the same names in a `Comparison`.
+struct Conclusion {
+    outcome: &'static str,
+    summary: String,
+}
+
 impl Findings {
     /// Returns empty findings at the position where the subject's last comparison ended.
     pub(crate) fn continuing(state: &ClusterState, subject: &Subject) -> Findings {
-        let from = subject.record(state).map(|it| it.next).unwrap_or_default();
+        let from = subject.last_record(state).map(|it| it.next).unwrap_or_default();
         Findings {
             began: stamp(),
             from,
@@ -116,13 +130,27 @@ impl Findings {
     /// Returns whether this comparison has checked the object at `at`.
     fn covers(&self, at: TablePosition) -> bool {
         let is_skipped = |(skipped, _): &(TablePosition, String)| {
-            skipped.database == at.database && [0, at.table].contains(&skipped.table)
+            let is_whole_database = skipped.table == 0;
+            skipped.database == at.database && (is_whole_database || skipped.table == at.table)
         };
-        self.from <= at && self.next.is_none_or(|next| at < next) && !self.not_compared.iter().any(is_skipped)
+        let is_in_range = self.from <= at && self.next.is_none_or(|next| at < next);
+        is_in_range && !self.not_compared.iter().any(is_skipped)
     }
 
-    /// Returns the new differences, then the earlier ones that are not known to be repaired. Replay can overwrite a
-    /// wrong page of a backup, but a restore to an earlier time remains wrong. So only another chain repairs a backup.
+    /// Returns whether this comparison shows that an earlier difference is gone. Replay can overwrite a wrong page of a
+    /// backup, but a restore to an earlier time remains wrong. So only another chain repairs a backup.
+    fn shows_repair_of(&self, earlier: &DataDifference, subject: &Subject) -> bool {
+        let is_same_chain = earlier.chain.is_some() && earlier.chain.as_ref() == subject.chain();
+        !is_same_chain && self.covers(earlier.at)
+    }
+
+    fn has_difference_in_table(&self, table: TablePosition) -> bool {
+        self.differences
+            .iter()
+            .any(|(at, _)| at.database == table.database && at.table == table.table)
+    }
+
+    /// Returns the new differences, then the earlier ones that are neither repaired nor found again.
     fn open_differences(
         &self,
         subject: &Subject,
@@ -133,14 +161,10 @@ impl Findings {
             chain: subject.chain().cloned(),
             text: text.clone(),
         });
-        let is_open = |old: &&DataDifference| {
-            let is_same_chain = old.chain.is_some() && old.chain.as_ref() == subject.chain();
-            let is_found_again = |(at, _): &(TablePosition, String)| {
-                (at.database, at.table) == (old.at.database, old.at.table)
-            };
-            (is_same_chain || !self.covers(old.at)) && !self.differences.iter().any(is_found_again)
-        };
-        let earlier = previous.iter().flat_map(|it| &it.differences).filter(is_open);
+        let earlier = previous
+            .iter()
+            .flat_map(|it| &it.differences)
+            .filter(|old| !self.shows_repair_of(old, subject) && !self.has_difference_in_table(old.at));
         found.chain(earlier.cloned()).take(MAX_DIFFERENCES).collect()
     }
 
@@ -150,27 +174,21 @@ impl Findings {
         previous: Option<&ComparisonRecord>,
     ) -> (Comparison, ComparisonRecord) {
         let open = self.open_differences(subject, previous);
+        let comparison = self.to_comparison(subject, &open);
+        let record = self.to_record(subject, previous, open, comparison.summary.clone());
+        (comparison, record)
+    }
+
+    /// Builds the result for the caller, which lists only the open differences of the subject's own backup chain.
+    fn to_comparison(&self, subject: &Subject, open: &[DataDifference]) -> Comparison {
         let own = open.iter().filter(|it| it.chain.as_ref() == subject.chain());
         let differences: Vec<String> = own.map(|it| it.text.clone()).collect();
-        let (outcome, mut summary) = self.summarize(subject, &differences);
+        let Conclusion { outcome, mut summary } = self.summarize(subject, &differences);
         if differences.is_empty() && !open.is_empty() {
             summary.push_str("; the tables in which an earlier backup differed are still to be compared");
         }
-        let mut record = ComparisonRecord {
-            standby: subject.standby(),
-            ended: self.began,
-            summary: summary.clone(),
-            next: self.from,
-            rotation: previous.and_then(|it| it.rotation),
-            completed: previous.and_then(|it| it.completed).filter(|_| open.is_empty()),
-            differences: open,
-        };
-        // The rotation stays where a difference was found, so that the next comparison checks the repair.
-        if self.differences.is_empty() && self.next != Some(self.from) {
-            self.advance_rotation(&mut record);
-        }
         let not_compared = self.not_compared.iter().take(MAX_NOT_COMPARED);
-        let comparison = Comparison {
+        Comparison {
             outcome: outcome.to_owned(),
             summary,
             lsn: self.lsn.map(|lsn| lsn.to_string()).unwrap_or_default(),
@@ -182,10 +200,34 @@ impl Findings {
             differences,
             not_compared: not_compared.map(|(_, text)| text.clone()).collect(),
             ends_rotation: self.next.is_none(),
-        };
-        (comparison, record)
+        }
     }
 
+    /// Builds the record that replaces `previous` in the cluster state.
+    fn to_record(
+        &self,
+        subject: &Subject,
+        previous: Option<&ComparisonRecord>,
+        open: Vec<DataDifference>,
+        summary: String,
+    ) -> ComparisonRecord {
+        let mut record = ComparisonRecord {
+            standby: subject.standby(),
+            ended: self.began,
+            summary,
+            next: self.from,
+            rotation: previous.and_then(|it| it.rotation),
+            completed: previous.and_then(|it| it.completed).filter(|_| open.is_empty()),
+            differences: open,
+        };
+        // The rotation stays where a difference was found, so that the next comparison checks the repair.
+        if self.differences.is_empty() && self.next != Some(self.from) {
+            self.advance_rotation(&mut record);
+        }
+        record
+    }
+
+    /// Moves the record past the compared range, which may begin a rotation, complete one, or both.
     fn advance_rotation(&self, record: &mut ComparisonRecord) {
         if self.from == TablePosition::default() {
             record.rotation = Some(Rotation {
@@ -202,31 +244,33 @@ impl Findings {
         }
     }
 
-    /// Returns the outcome and the summary.
-    fn summarize(&self, subject: &Subject, differences: &[String]) -> (&'static str, String) {
+    fn summarize(&self, subject: &Subject, differences: &[String]) -> Conclusion {
         let name = subject.name();
         if !differences.is_empty() {
-            let mut named: Vec<&str> = differences
-                .iter()
-                .take(NAMED_DIFFERENCES)
-                .map(String::as_str)
-                .collect();
-            named.extend((differences.len() > NAMED_DIFFERENCES).then_some("and more"));
-            return (
-                DIFFERENT,
-                format!("{name} differs from the primary: {}", named.join("; ")),
-            );
+            return Conclusion {
+                outcome: DIFFERENT,
+                summary: describe_differences(&name, differences),
+            };
         }
-        let Some(lsn) = self.lsn.filter(|_| self.tables > 0 || self.rows > 0) else {
-            let why = self
-                .not_compared
-                .first()
-                .map_or("no table was read", |(_, text)| text.as_str());
-            return (
-                "not-compared",
-                format!("{name} was not compared with the primary: {why}"),
-            );
-        };
+        match self.lsn {
+            Some(lsn) if self.tables > 0 || self.rows > 0 => Conclusion {
+                outcome: EQUAL,
+                summary: self.describe_equal(&name, lsn),
+            },
+            _ => Conclusion {
+                outcome: NOT_COMPARED,
+                summary: self.describe_not_compared(&name),
+            },
+        }
+    }
+
+    fn describe_not_compared(&self, name: &str) -> String {
+        let first = self.not_compared.first();
+        let why = first.map_or("no table was read", |(_, text)| text.as_str());
+        format!("{name} was not compared with the primary: {why}")
+    }
+
+    fn describe_equal(&self, name: &str, lsn: Lsn) -> String {
         let mut parts = vec![format!(
             "{name} equals the primary at {lsn} in {} tables ({} rows), {} sequences and {} indexes",
             self.tables, self.rows, self.sequences, self.indexes
@@ -243,7 +287,7 @@ impl Findings {
         if self.next.is_some() {
             parts.push("the next comparison continues with the remaining tables".to_owned());
         }
-        ("equal", parts.join("; "))
+        parts.join("; ")
     }
 
     /// Records the findings in the cluster state, if all agents support that, and returns the result.
@@ -254,9 +298,9 @@ impl Findings {
         subject: &Subject,
     ) -> Comparison {
         let state = consensus.state();
-        let (comparison, mut record) = self.conclude(subject, subject.record(&state));
+        let (comparison, mut record) = self.conclude(subject, subject.last_record(&state));
         record.ended = stamp();
-        // The verdicts change first, so that no node is built from these backups in between.
+        // Mark the backups before the proposal, so that no node is built from them in between.
         let differences = match comparison.outcome == DIFFERENT {
             true => subject.as_difference(),
             false => Differences::default(),
@@ -267,6 +311,18 @@ impl Findings {
         }
         comparison
     }
+}
+
+fn describe_differences(name: &str, differences: &[String]) -> String {
+    let mut named: Vec<&str> = differences
+        .iter()
+        .take(NAMED_DIFFERENCES)
+        .map(String::as_str)
+        .collect();
+    if differences.len() > NAMED_DIFFERENCES {
+        named.push("and more");
+    }
+    format!("{name} differs from the primary: {}", named.join("; "))
 }
 
 async fn propose_record(consensus: &dyn Consensus, record: ComparisonRecord) {
