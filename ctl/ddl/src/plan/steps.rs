@@ -1,4 +1,7 @@
-//! Builds the steps of a rollout from the transactions of scripts.
+//! Builds the steps of a rollout from the transactions of migration scripts.
+//!
+//! Consecutive statements of a transaction that run as written share one step. A statement with an online form, which
+//! is an equivalent that blocks less, gets one step for each part of that form.
 
 use super::division::{self, Placement};
 use super::effects::{self, Words};
@@ -8,11 +11,16 @@ use super::transactions::{self, Rejection, Scope, Source, Transaction};
 use super::undo::{self, NOTHING_TO_UNDO};
 use super::unsupported::Unsupported;
 use super::{Class, Step, classify};
-use crate::analysis::LockMode;
+use crate::analysis::{Analysis, LockMode};
 use crate::catalog::Catalog;
 use crate::expand::SUPPRESS_TRIGGERS;
 use crate::lint::{Options, Session};
 use crate::model::{Name, Statement, StatementKind};
+
+// The lint rules whose findings a rollout can resolve.
+const RULE_BLOCKING_INDEX_BUILD: &str = "H45";
+const RULE_UNBATCHED_UPDATE: &str = "H73";
+const RULE_MISSING_LOCK_TIMEOUT: &str = "H76";
 
 /// Options for planning a rollout.
 #[derive(Debug, Clone, Default)]
@@ -53,14 +61,16 @@ pub fn plan(
 }
 
 /// Plans one script after another, each against the schema that the earlier ones are expected to leave.
-pub struct Planner(Catalog);
+pub struct Planner {
+    catalog: Catalog,
+}
 
 impl Planner {
     #[must_use]
     pub fn new(mut catalog: Catalog) -> Planner {
         // File number 0 stands for the existing schema, so this marks the objects created from here on as new.
         catalog.file = 1;
-        Planner(catalog)
+        Planner { catalog }
     }
 
     /// # Errors
@@ -71,13 +81,13 @@ impl Planner {
         text: &str,
         options: &PlanOptions,
     ) -> Result<Vec<Step>, Vec<PlanError>> {
-        self.0.search_path.reset();
+        self.catalog.search_path.reset();
         let error = |(line, reason): Rejection| PlanError {
             path: path.to_owned(),
             line,
             reason: reason.to_string(),
         };
-        plan_file(path, text, &mut self.0, options)
+        plan_file(path, text, &mut self.catalog, options)
             .map_err(|rejections| rejections.into_iter().map(error).collect())
     }
 }
@@ -97,12 +107,13 @@ fn plan_file(
         catalog,
         steps: Vec::new(),
         settings: Vec::new(),
-        open: None,
+        open_step: None,
+        as_written: options.as_written,
         settings_changed: false,
     };
     let rejections: Vec<Rejection> = transactions
         .iter()
-        .filter_map(|transaction| builder.add_transaction(transaction, options.as_written).err())
+        .filter_map(|transaction| builder.add_transaction(transaction).err())
         .collect();
     if rejections.is_empty() {
         Ok(builder.steps)
@@ -126,48 +137,58 @@ struct StepBuilder<'a> {
     /// The `SET` statements so far, which each later step repeats.
     settings: Vec<String>,
     /// The step that collects the statements that run as written.
-    open: Option<Step>,
+    open_step: Option<Step>,
+    /// See [`PlanOptions::as_written`].
+    as_written: bool,
     /// Whether the open step has changed a setting. Undo statements run without it, and could find another object.
     settings_changed: bool,
 }
 
 impl StepBuilder<'_> {
-    fn add_transaction(&mut self, transaction: &Transaction, as_written: bool) -> Result<(), Rejection> {
-        const NOT_ONE: &str = "the file is not written as one transaction";
-        let divide = |builder: &Self, transaction: &Transaction| {
-            division::divide(
-                transaction,
-                builder.session.clone(),
-                builder.catalog.clone(),
-                as_written,
-            )
-        };
-        if !as_written && transaction.scope != Scope::Explicit {
-            if let Some(divided) = rearrange::fill_before_not_null(transaction, self.catalog) {
-                let reason = "the default is dropped after the column has been filled in batches";
-                return divided
-                    .iter()
-                    .try_for_each(|it| self.add_placed(it, divide(self, it)?, reason));
+    /// Adds the steps of a transaction. One without an explicit `BEGIN` may first be rearranged to block less.
+    fn add_transaction(&mut self, transaction: &Transaction) -> Result<(), Rejection> {
+        const NOT_ONE_TRANSACTION: &str = "the file is not written as one transaction";
+        const FILLED_IN_BATCHES: &str = "the default is dropped after the column has been filled in batches";
+        let may_rearrange = !self.as_written && transaction.scope != Scope::Explicit;
+        if may_rearrange {
+            if let Some(parts) = rearrange::fill_before_not_null(transaction, self.catalog) {
+                for part in &parts {
+                    let placements = self.place_statements(part)?;
+                    self.add_placed(part, placements, FILLED_IN_BATCHES)?;
+                }
+                return Ok(());
             }
             if let Some((rearranged, last_added)) = rearrange::replace_constraints(transaction, self.catalog)
             {
-                let placements = divide(self, &rearranged)?;
+                // The new order is used only if the last new constraint can be added online.
+                let placements = self.place_statements(&rearranged)?;
                 if placements[last_added].online.is_some() {
-                    return self.add_placed(&rearranged, placements, NOT_ONE);
+                    return self.add_placed(&rearranged, placements, NOT_ONE_TRANSACTION);
                 }
             }
         }
-        self.add_placed(transaction, divide(self, transaction)?, NOT_ONE)
+        let placements = self.place_statements(transaction)?;
+        self.add_placed(transaction, placements, NOT_ONE_TRANSACTION)
     }
 
-    /// `reason` says why the transaction is separate from an earlier one.
+    /// Decides for each statement whether it runs as written or in its online form.
+    fn place_statements(&self, transaction: &Transaction) -> Result<Vec<Placement>, Rejection> {
+        division::divide(
+            transaction,
+            self.session.clone(),
+            self.catalog.clone(),
+            self.as_written,
+        )
+    }
+
+    /// Adds the statements of a transaction according to their placements.
     fn add_placed(
         &mut self,
         transaction: &Transaction,
         placements: Vec<Placement>,
-        reason: &str,
+        why_separate: &str,
     ) -> Result<(), Rejection> {
-        let first = self.steps.len();
+        let first_step = self.steps.len();
         for (source, mut placement) in transaction.sources.iter().zip(placements) {
             let added = match placement.online.take() {
                 Some(form) => self.add_online(source, form),
@@ -175,14 +196,12 @@ impl StepBuilder<'_> {
             };
             added.map_err(|reason| (source.statement.line, reason))?;
         }
-        self.close();
+        self.close_step();
         self.catalog.apply(&StatementKind::Commit);
-        if let Some(step) = self
-            .steps
-            .get_mut(first)
-            .filter(|step| first > 0 && step.atomicity.is_empty())
-        {
-            step.atomicity.push(format!("commits separately: {reason}"));
+        // The script's first step has no earlier transaction to be separate from.
+        let first_added = self.steps.get_mut(first_step).filter(|_| first_step > 0);
+        if let Some(step) = first_added.filter(|step| step.atomicity.is_empty()) {
+            step.atomicity.push(format!("commits separately: {why_separate}"));
         }
         Ok(())
     }
@@ -196,33 +215,20 @@ impl StepBuilder<'_> {
         }
     }
 
-    fn close(&mut self) {
-        self.steps.extend(self.open.take());
+    fn close_step(&mut self) {
+        self.steps.extend(self.open_step.take());
     }
 
     fn add_as_written(&mut self, source: &Source, placement: Placement) -> Result<(), Unsupported> {
         let statement = &source.statement;
-        let is_setting = matches!(&statement.kind, StatementKind::Set { name, local: false, .. } if !name.starts_with("transaction_"));
-        if is_setting && self.open.is_none() && placement.relock.is_empty() {
+        let is_setting = is_session_setting(&statement.kind);
+        if is_setting && self.open_step.is_none() && placement.relock.is_empty() {
+            // The setting needs no step of its own, because each later step repeats it.
             self.session
                 .analyze(statement.clone(), &source.comments, self.catalog);
             self.catalog.apply(&statement.kind);
         } else {
-            let mut step = self
-                .open
-                .take()
-                .unwrap_or_else(|| self.new_step(statement.line, true));
-            for (table, mode) in &placement.relock {
-                step.sql.push(lock_sql(table, *mode));
-                step.locks.push((table.to_string(), mode.to_string()));
-                step.may_wait_for_locks = false;
-                if !self.catalog.is_new(table) {
-                    self.session.hold_lock(table.clone());
-                }
-            }
-            step.atomicity.extend(placement.note);
-            self.append(&mut step, statement, source)?;
-            self.open = Some(step);
+            self.add_to_open_step(source, placement)?;
         }
         if is_setting {
             self.settings.push(statement.sql.clone());
@@ -230,8 +236,34 @@ impl StepBuilder<'_> {
         Ok(())
     }
 
+    /// Adds a statement to the open step, or to a new one if none is open.
+    fn add_to_open_step(&mut self, source: &Source, placement: Placement) -> Result<(), Unsupported> {
+        let statement = &source.statement;
+        let mut step = self
+            .open_step
+            .take()
+            .unwrap_or_else(|| self.new_step(statement.line, true));
+        for (table, mode) in &placement.relock {
+            self.relock(&mut step, table, *mode);
+        }
+        step.atomicity.extend(placement.note);
+        self.append(&mut step, statement, source)?;
+        self.open_step = Some(step);
+        Ok(())
+    }
+
+    /// Takes again a lock of an earlier step, which the original transaction would still hold.
+    fn relock(&mut self, step: &mut Step, table: &Name, mode: LockMode) {
+        step.sql.push(lock_sql(table, mode));
+        step.locks.push((table.to_string(), mode.to_string()));
+        step.may_wait_for_locks = false;
+        if !self.catalog.is_new(table) {
+            self.session.hold_lock(table.clone());
+        }
+    }
+
     fn add_online(&mut self, source: &Source, form: OnlineForm) -> Result<(), Unsupported> {
-        self.close();
+        self.close_step();
         for (parts_before, part) in form.parts.into_iter().enumerate() {
             let mut step = self.new_step(source.statement.line, false);
             step.rewritten = form.rewritten;
@@ -244,7 +276,8 @@ impl StepBuilder<'_> {
             if let Some(class) = part.batches {
                 step.class = class;
                 step.may_wait_for_locks = true;
-                step.findings.retain(|finding| finding.rule != "H73");
+                step.findings
+                    .retain(|finding| finding.rule != RULE_UNBATCHED_UPDATE);
             }
             adapt_to_purpose(&mut step, part.purpose);
             self.steps.push(step);
@@ -262,25 +295,30 @@ impl StepBuilder<'_> {
         step.may_wait_for_locks &= classification.may_wait_for_locks;
         self.add_undo(step, statement);
         step.sql.push(classification.sql);
+        self.add_analysis(step, statement, analyzed.verdict);
+        advance(self.catalog, &statement.kind);
+        Ok(())
+    }
+
+    /// Adds the locks, rewrites and scans of `statement` to the step, and the findings that still apply in a rollout.
+    fn add_analysis(&self, step: &mut Step, statement: &Statement, analysis: Analysis) {
         let is_small_update = matches!(&statement.kind, StatementKind::Update { table, .. }
             if self.catalog.is_small(&self.catalog.resolve(table)));
-        let verdict = analyzed.verdict;
-        // H76 asks for a lock timeout, which the rollout sets, and H73 for batches.
-        let findings = verdict.findings.into_iter();
-        step.findings.extend(
-            findings.filter(|finding| finding.rule != "H76" && !(is_small_update && finding.rule == "H73")),
-        );
-        for (name, mode) in &verdict.locks {
+        // The rollout sets a lock timeout itself, and a small table needs no batches.
+        let findings = analysis.findings.into_iter();
+        step.findings.extend(findings.filter(|finding| {
+            finding.rule != RULE_MISSING_LOCK_TIMEOUT
+                && !(is_small_update && finding.rule == RULE_UNBATCHED_UPDATE)
+        }));
+        for (name, mode) in &analysis.locks {
             let lock = (name.to_string(), mode.to_string());
             if !step.locks.contains(&lock) {
                 step.locks.push(lock);
             }
         }
         step.rewrites
-            .extend(verdict.rewrites.iter().map(Name::display_name));
-        step.scans.extend(verdict.scans.iter().map(Name::display_name));
-        advance(self.catalog, &statement.kind);
-        Ok(())
+            .extend(analysis.rewrites.iter().map(Name::display_name));
+        step.scans.extend(analysis.scans.iter().map(Name::display_name));
     }
 
     /// Undo statements run in reverse order. One irreversible statement makes the whole step irreversible.
@@ -300,6 +338,12 @@ impl StepBuilder<'_> {
     }
 }
 
+/// Returns whether the statement is a `SET` that outlasts its transaction.
+fn is_session_setting(kind: &StatementKind) -> bool {
+    matches!(kind, StatementKind::Set { name, local: false, .. } if !name.starts_with("transaction_"))
+}
+
+/// Adjusts the step for one part of an online form to the purpose of that part.
 fn adapt_to_purpose(step: &mut Step, purpose: Purpose) {
     match (purpose, &mut step.class) {
         (Purpose::FillColumn { suppress_triggers }, _) => {
@@ -311,7 +355,8 @@ fn adapt_to_purpose(step: &mut Step, purpose: Purpose) {
         }
         (Purpose::PartitionIndex, Class::CreateIndex { if_exists, .. }) => *if_exists = true,
         (Purpose::AttachIndexes, _) => {
-            step.findings.retain(|finding| finding.rule != "H45");
+            step.findings
+                .retain(|finding| finding.rule != RULE_BLOCKING_INDEX_BUILD);
             step.scans.clear();
         }
         _ => {}
