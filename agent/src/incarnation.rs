@@ -63,6 +63,19 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
+    fn no_number_is_repeated_after_a_power_loss() {
+        let start = |dir: &Path, expected| assert_eq!(next(dir).expect("a number"), expected);
+        test_support::across_power_loss(|dir| start(dir, 1), |dir| start(dir, 2));
+        test_support::across_power_loss(
+            |dir| {
+                start(dir, 1);
+                overwrite(dir, &dir.join("incarnation"), &checksummed::encode("2")).expect("written");
+            },
+            |dir| start(dir, 3),
+        );
+    }
+
+    #[test]
     fn each_start_gets_a_higher_number() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         assert_eq!(next(dir.path()).expect("first"), 1);

@@ -135,6 +135,22 @@ mod tests {
     }
 
     #[test]
+    fn a_stored_pledge_survives_a_power_loss() {
+        let pledge = |epoch| Pledge {
+            epoch: Epoch(epoch),
+            promise_limit: Duration::from_secs(2),
+        };
+        test_support::across_power_loss(
+            |dir| {
+                for epoch in [8, 9] {
+                    PledgeFile::new(dir).store(pledge(epoch)).expect("written");
+                }
+            },
+            |dir| assert_eq!(PledgeFile::new(dir).load().expect("intact"), pledge(9)),
+        );
+    }
+
+    #[test]
     fn detects_flipped_and_missing_bytes() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let file = PledgeFile::new(dir.path());

@@ -174,6 +174,12 @@ impl Host {
         Ok(at)
     }
 
+    /// Returns the path at which this process sees the host's `path`, including the host's own mounts.
+    pub fn path_from_outside(&self, path: &Path) -> Result<PathBuf> {
+        let running = self.running.as_ref().context("the host is off")?;
+        Ok(format!("/proc/{}/root{}", running.init, path.display()).into())
+    }
+
     /// Returns the PID to kill in order to power off a host that outlives this process.
     pub fn unshare_pid(&self) -> Option<u32> {
         self.running.as_ref().map(|running| running.unshare.id())

@@ -1,16 +1,19 @@
-//! Code shared by all tests: rules for skips and retries, polling, seeded random numbers, and an S3 server.
+//! Code shared by all tests: rules for skips and retries, polling, seeded random numbers, an S3 server, and a disk that
+//! can lose power.
 //!
 //! The feature `tokio` adds polling for async tests.
 
 mod poll;
 mod rng;
 mod s3_server;
+mod volatile_disk;
 
 pub use poll::wait_until;
 #[cfg(feature = "tokio")]
 pub use poll::{eventually, wait_until_async};
 pub use rng::Rng;
 pub use s3_server::S3Server;
+pub use volatile_disk::{VolatileDisk, across_power_loss};
 
 use std::fmt::Display;
 use std::io::Write;

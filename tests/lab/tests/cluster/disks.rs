@@ -5,6 +5,7 @@
 //! are the IDs of the checks for free space and for a responsive disk.
 
 mod missing_volumes;
+mod power_loss;
 mod reinit_checks;
 
 use crate::cli_helpers::{events, member, wait_for_explanation};
