@@ -29,6 +29,7 @@ mod pg_upgrade;
 mod procedure_errors;
 mod procedures;
 mod promotion_gate;
+mod rare_rules;
 mod recovery;
 mod removal;
 mod restarts;

@@ -18,7 +18,7 @@ use agent_decide::node::{NodeAction, NodeView, decide};
 use pg_formats::{ControlState, Lsn, SystemId};
 
 /// Returns the view of n2, which is configured to follow n1 but has not streamed for `seconds`.
-fn not_streaming_for<'a>(
+pub fn not_streaming_for<'a>(
     state: &'a ClusterState,
     seconds: u64,
     diagnosis: StreamingDiagnosis,

@@ -85,7 +85,7 @@ fn ready() -> ClusterState {
 }
 
 /// Returns a cluster whose old primary has stopped, and on which `pg_upgrade` is running.
-fn converting() -> ClusterState {
+pub fn converting() -> ClusterState {
     let mut state = ready();
     request_action(&mut state, UpgradeRequest::Cutover).expect("request the cutover");
     enter_phase(&mut state, UpgradePhase::Stopping).expect("enter the Stopping phase");

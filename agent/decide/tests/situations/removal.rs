@@ -66,7 +66,9 @@ fn a_removed_node_stops_its_server_and_keeps_its_data() {
         ] {
             let mut view = node_view(N3, state, pg);
             view.memory.removed = was_notified;
-            assert_eq!(decide(&view).actions, actions);
+            let decision = decide(&view);
+            assert_eq!(decision.rule, "removed");
+            assert_eq!(decision.actions, actions);
         }
     }
 }

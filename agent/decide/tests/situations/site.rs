@@ -29,7 +29,7 @@ fn source_site() -> SourceSite {
     }
 }
 
-fn apply_site(state: &mut ClusterState, site_command: SiteCommand) -> Result<(), Rejected> {
+pub fn apply_site(state: &mut ClusterState, site_command: SiteCommand) -> Result<(), Rejected> {
     let command = Command::Site {
         request: None,
         action: site_command,
@@ -51,7 +51,7 @@ fn stopped(nodes: &[NodeId]) -> SiteCommand {
 }
 
 /// Returns a standby cluster in which n1, the former primary, streams from the source and cascades to the others.
-fn following() -> ClusterState {
+pub fn following() -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     state.level = 2;
     apply_site(&mut state, follow()).expect("start following the source");

@@ -13,7 +13,7 @@ use agent_decide::Decision;
 use agent_decide::node::{NodeAction, NodeView, decide};
 
 /// Returns a standby that lacks the slot `reader`. With `at_start`, a restart would load it.
-fn missing_slot(at_start: bool) -> PgObservation {
+pub fn missing_slot(at_start: bool) -> PgObservation {
     PgObservation {
         missing_slots: MissingSlots {
             names: vec!["reader".to_owned()],
@@ -25,7 +25,7 @@ fn missing_slot(at_start: bool) -> PgObservation {
 }
 
 /// Returns the view of `me`, which follows n1. The nodes in `streaming` stream from n1.
-fn following<'a>(
+pub fn following<'a>(
     state: &'a ClusterState,
     me: NodeId,
     pg: PgObservation,

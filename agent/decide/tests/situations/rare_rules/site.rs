@@ -1,0 +1,152 @@
+//! Tests the rules of a standby cluster. Its standby leader, n1, streams from host `a` of the source cluster.
+
+use super::{assert_coordinator_waits, assert_node, no_data, node_action, proposed, starting};
+use crate::fixtures::{N1, N2, N3, NOW, at, coordinator_view, down, node_view, report, standby};
+use crate::procedures::{healthy, started};
+use crate::site::{apply_site, following};
+use agent_core::cluster::{ClusterState, Command, SiteCommand, SyncRule};
+use agent_core::ids::{Epoch, NodeId};
+use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer};
+use agent_core::time::MonoTime;
+use agent_core::view::{PgObservation, Server};
+use agent_decide::node::{NodeAction, NodeView};
+
+/// Returns the view of a running standby after it has applied the configuration that its agent asks for.
+fn configured_standby(me: NodeId, state: &ClusterState, pg: PgObservation) -> NodeView<'_> {
+    let mut view = node_view(me, state, pg);
+    let NodeAction::Configure { conf, lineage: None } = node_action(&view, "follow-the-other-site") else {
+        panic!("the standby is not configured");
+    };
+    if let Server::Standby(server) = &mut view.pg.server {
+        server.upstream.clone_from(&conf.upstream);
+    }
+    view.conf = Some(conf);
+    view
+}
+
+#[test]
+fn the_stopped_primary_stays_down_until_a_majority_confirms_the_stop() {
+    let state = started("site-follow");
+    assert_coordinator_waits(&healthy(&state), "site-stopping");
+    let mut view = node_view(N1, &state, down());
+    view.lease.fenced = Epoch(1);
+    assert_node(&view, "site-stopping", &[]);
+    // The standbys keep streaming, to receive the primary's last WAL.
+    let mut view = node_view(N2, &state, standby(at(2, 300), true));
+    view.memory.lineage = Some(Epoch(1));
+    let action = node_action(&view, "follow");
+    assert!(matches!(action, NodeAction::Configure { .. }), "{action:?}");
+}
+
+#[test]
+fn no_node_starts_or_copies_without_a_standby_leader() {
+    let mut state = following();
+    state.creator = None;
+    for pg in [down(), no_data()] {
+        assert_node(&node_view(N2, &state, pg), "no-leader-of-the-site", &[]);
+    }
+}
+
+#[test]
+fn only_the_standby_leader_copies_the_source_cluster() {
+    let state = following();
+    let action = node_action(&node_view(N1, &state, no_data()), "copy-from-the-other-site");
+    assert!(
+        matches!(&action, NodeAction::Copy { from, .. } if from.host == "a" && from.outside),
+        "{action:?}"
+    );
+    assert_node(&node_view(N2, &state, no_data()), "wait-for-a-source", &[]);
+}
+
+#[test]
+fn only_the_standby_leader_streams_from_the_source_cluster() {
+    let state = following();
+    for (node, host, outside) in [(N1, "a", true), (N2, "n1", false)] {
+        let view = configured_standby(node, &state, standby(at(2, 300), true));
+        assert_node(&view, "streaming", &[]);
+        let conf = view.conf.expect("a configuration");
+        // A server that someone promotes manually must acknowledge no commit.
+        assert_eq!(conf.synchronous_standby_names, SyncRule::unsatisfiable());
+        let upstream = conf.upstream.expect("an upstream");
+        assert_eq!((upstream.host.as_str(), upstream.outside), (host, outside));
+    }
+}
+
+#[test]
+fn slot_copies_are_dropped_once_after_the_source_cluster_has_taken_over() {
+    let mut state = following();
+    state.logical_slots.insert("reader".to_owned(), Epoch(1));
+    let on_timeline = |timeline| {
+        let mut pg = standby(at(timeline, 300), true);
+        pg.consumer_slots.insert("reader".to_owned(), false);
+        configured_standby(N2, &state, pg)
+    };
+    // Timeline 2 is this cluster's own, so it may still be promoted again with its slots.
+    assert_node(&on_timeline(2), "streaming", &[]);
+    let mut view = on_timeline(3);
+    assert_node(&view, "restart-to-drop-slots", &[NodeAction::Stop]);
+    view.memory.removed_slots_of = Some(state.epoch);
+    assert_node(&view, "streaming", &[]);
+}
+
+#[test]
+fn an_inconsistent_server_is_restarted_only_for_another_upstream() {
+    let state = following();
+    let mut view = configured_standby(N3, &state, standby(at(2, 300), false));
+    view.pg = starting();
+    view.pg.not_streaming = Some(StreamingDiagnosis {
+        answer: Some(UpstreamAnswer::Unreachable { why: String::new() }),
+        ..StreamingDiagnosis::default()
+    });
+    assert_node(&view, "server-replays", &[]);
+    view.state.to_mut().creator = Some(N2);
+    assert_node(&view, "restart-to-stream", &[NodeAction::Stop]);
+}
+
+#[test]
+fn a_standby_that_requests_no_wal_is_restarted_after_a_minute() {
+    let state = following();
+    let mut view = configured_standby(N1, &state, standby(at(2, 300), false));
+    view.pg.not_streaming = Some(StreamingDiagnosis {
+        answer: Some(UpstreamAnswer::Streams),
+        replay_wait_event: Some("RecoveryRetrieveRetryInterval".to_owned()),
+        ..StreamingDiagnosis::default()
+    });
+    // The leader tries the two servers of the source cluster in turn, and is back at the first one every ten seconds.
+    view.memory.not_streaming_since = Some(MonoTime(NOW.0 - 60_000));
+    assert_node(&view, "not-streaming", &[]);
+    view.memory.not_streaming_since = Some(MonoTime(NOW.0 - 61_000));
+    assert_node(&view, "restart-to-stream", &[NodeAction::Stop]);
+}
+
+#[test]
+fn a_standby_restarts_for_the_source_clusters_higher_settings() {
+    let state = following();
+    let mut view = configured_standby(N1, &state, standby(at(2, 300), true));
+    view.pg.not_streaming = Some(StreamingDiagnosis {
+        too_low: vec!["max_connections".to_owned()],
+        ..StreamingDiagnosis::default()
+    });
+    assert_node(&view, "start-with-the-primarys-settings", &[NodeAction::Stop]);
+}
+
+#[test]
+fn the_standby_leader_is_promoted_only_after_it_has_left_the_source_cluster() {
+    let mut state = following();
+    let connected = configured_standby(N1, &state, standby(at(7, 300), true)).pg;
+    apply_site(&mut state, SiteCommand::TakeOver).expect("request the promotion");
+    let with_leader = |pg| {
+        let reports = vec![
+            report(N1, pg),
+            report(N2, standby(at(7, 300), false)),
+            report(N3, standby(at(7, 100), false)),
+        ];
+        coordinator_view(N1, &state, reports)
+    };
+    assert_coordinator_waits(&with_leader(connected), "wait-for-the-end-of-the-stream");
+    let grant = proposed(&with_leader(standby(at(7, 300), false)), "first-epoch");
+    assert!(
+        matches!(&grant, Command::ChangeEpoch(change) if change.to == N1),
+        "{grant:?}"
+    );
+}
