@@ -34,29 +34,29 @@ impl CoverageTotals {
         }
     }
 
-    /// Returns the rules in the source that no run has reached, and that `unreached_rules.txt` does not excuse.
+    /// Returns the rules in the source that no run has reached, that no test in `situations` names, and that
+    /// `unreached_rules.txt` does not excuse.
     pub fn missed_rules(&self) -> Vec<String> {
-        let mut rules = BTreeSet::new();
-        collect_rules(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut rules);
-        let excused = include_str!("unreached_rules.txt")
-            .lines()
-            .filter(|line| !line.starts_with('#'));
-        let excused: BTreeSet<&str> = excused.flat_map(str::split_whitespace).collect();
-        eprintln!(
-            "{} of {} decision rules reached",
-            rules.intersection(&self.1).count(),
-            rules.len()
-        );
+        let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+        let rules = rules_in(&read_all(&package.join("src")));
+        let situations = read_all(&package.join("tests/situations"));
+        let lines = include_str!("unreached_rules.txt").lines();
+        let excused = BTreeSet::from_iter(lines.filter_map(|line| Some(line.split_once(": ")?.0)));
         let obsolete: Vec<_> = excused.iter().filter(|rule| !rules.contains(**rule)).collect();
         assert!(
             obsolete.is_empty(),
             "unreached_rules.txt lists unknown rules: {obsolete:?}"
         );
-        rules
-            .difference(&self.1)
-            .filter(|rule| !excused.contains(rule.as_str()))
-            .cloned()
-            .collect()
+        let (named, mut missed): (Vec<String>, Vec<String>) = (rules.difference(&self.1).cloned())
+            .partition(|rule| situations.contains(&format!("\"{rule}\"")));
+        eprintln!(
+            "of {} decision rules, the seeds reach {}, and the tests of situations {} more",
+            rules.len(),
+            rules.intersection(&self.1).count(),
+            named.len()
+        );
+        missed.retain(|rule| !excused.contains(rule.as_str()));
+        missed
     }
 
     pub fn print(&self) {
@@ -66,29 +66,28 @@ impl CoverageTotals {
     }
 }
 
-/// Adds the rule IDs that the files below `dir` pass to a constructor of a decision.
-fn collect_rules(dir: &Path, rules: &mut BTreeSet<String>) {
-    for entry in std::fs::read_dir(dir).expect("a source directory") {
-        let path = entry.expect("an entry").path();
-        if path.is_dir() {
-            collect_rules(&path, rules);
-            continue;
-        }
-        let source = std::fs::read_to_string(&path).expect("a source file");
-        for marker in [
-            "Decision::execute(",
-            "Decision::wait(",
-            "Decision::idle(",
-            "Step::propose(",
-            " release(",
-        ] {
-            let literals = source
-                .split(marker)
-                .skip(1)
-                .filter_map(|rest| rest.trim_start().strip_prefix('"'));
-            rules.extend(literals.filter_map(|rest| Some(rest.split_once('"')?.0.to_owned())));
-        }
+/// Concatenates the files below `path`.
+fn read_all(path: &Path) -> String {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries
+            .map(|entry| read_all(&entry.expect("an entry").path()))
+            .collect(),
+        Err(_) => std::fs::read_to_string(path).expect("a source file"),
     }
+}
+
+/// Returns the rule IDs that `source` passes to a constructor of a decision.
+fn rules_in(source: &str) -> BTreeSet<String> {
+    let constructors = [
+        "Decision::execute(",
+        "Decision::wait(",
+        "Decision::idle(",
+        "Step::propose(",
+        " release(",
+    ];
+    let arguments = constructors.iter().flat_map(|it| source.split(it).skip(1));
+    let literals = arguments.filter_map(|rest| rest.trim_start().strip_prefix('"')?.split_once('"'));
+    literals.map(|(rule, _)| rule.to_owned()).collect()
 }
 
 #[derive(Clone, Copy)]

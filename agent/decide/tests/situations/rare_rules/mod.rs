@@ -1,4 +1,4 @@
-//! Tests the decision rules that the random simulation does not reach (see `simulation/unreached_rules.txt`).
+//! Tests the decision rules that the random simulation does not reach.
 //!
 //! Each test asserts a rule and its actions, and usually the nearest situation in which another rule applies. Unless a
 //! test says otherwise, n1 is the primary of epoch 1 on timeline 2, and commits wait for n2 or n3.
