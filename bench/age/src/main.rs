@@ -2,14 +2,16 @@
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
+mod growth;
 mod operations;
 mod past;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
+use growth::Measurement;
 use operations::{Operation, Usage};
 use scripted_store::ScriptedStore;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::io::{BufRead, BufReader, Write};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -57,16 +59,25 @@ fn main() -> Result<()> {
         past::write(&store, years, args.gib, !args.without_outlines)?;
         for &operation in Operation::value_variants() {
             let row = measure(&store, operation, years)?;
-            println!("{row}");
+            println!("{}", json!(row));
             rows.push(row);
         }
     }
     let report = json!({ "database_gib": args.gib, "outlines": !args.without_outlines, "results": rows });
-    Ok(std::fs::write(&args.out, format!("{report:#}\n"))?)
+    std::fs::write(&args.out, format!("{report:#}\n"))?;
+    if args.years.len() > 1 {
+        let excesses = growth::excesses(&rows);
+        ensure!(
+            excesses.is_empty(),
+            "these keep growing faster than the age: {excesses:?}"
+        );
+        println!("every cost is linear in the age");
+    }
+    Ok(())
 }
 
 /// Runs `operation` in a process of its own. That prints an empty line after its preparation, and waits for one.
-fn measure(store: &ScriptedStore, operation: Operation, years: u64) -> Result<Value> {
+fn measure(store: &ScriptedStore, operation: Operation, years: u64) -> Result<Measurement> {
     let name = operation
         .to_possible_value()
         .context("the operation has no name")?;
@@ -88,12 +99,12 @@ fn measure(store: &ScriptedStore, operation: Operation, years: u64) -> Result<Va
     writeln!(child.stdin.take().context("no input")?)?;
     let usage: Usage = serde_json::from_str(&lines.next().context("the operation failed")??)?;
     ensure!(child.wait()?.success(), "the operation failed");
-    Ok(json!({
-        "years": years,
-        "operation": name.get_name(),
-        "cpu_ms": usage.cpu_ms,
-        "peak_mib": usage.peak_mib,
-        "requests": store.calls() - calls,
-        "downloaded_kib": (store.sent_bytes() - bytes) >> 10,
-    }))
+    Ok(Measurement {
+        years,
+        operation: name.get_name().to_owned(),
+        cpu_ms: usage.cpu_ms.try_into()?,
+        peak_mib: usage.peak_mib,
+        requests: store.calls() - calls,
+        downloaded_kib: (store.sent_bytes() - bytes) >> 10,
+    })
 }
