@@ -11,6 +11,8 @@ PREFIX ?= /usr/local
 UNIT_DIR ?= /etc/systemd/system
 # Directory of the binaries. If the caller sets it, as an argument or in the environment, they are not rebuilt.
 BUILT ?= target/release
+# With --workspace, the dependencies get the same features in every test build, and are compiled once.
+PROGRAMS := --bin pgctl --bin pgctl-agent --bin pgctl-wal
 # For `--version`. A source archive may have been unpacked inside an unrelated repository.
 SOURCE_COMMIT ?= $(shell git ls-files --error-unmatch Cargo.toml >/dev/null 2>&1 && git rev-parse --short=9 HEAD)
 
@@ -36,8 +38,7 @@ build: ## Build optimized pgctl, pgctl-agent and pgctl-wal binaries
 demo: ## Show a failover and a switchover under load, and a restore; KEEP=1 leaves the cluster running
 	@scripts/install-deps demo
 	@# Use the unoptimized test profile: it halves the build time, and `make test` reuses the result.
-	@# With --workspace, the dependencies get the same features as in the tests.
-	@servers=$$(scripts/test-servers) && cargo build --workspace --locked --bin demo --bin pgctl --bin pgctl-agent --bin pgctl-wal && \
+	@servers=$$(scripts/test-servers) && cargo build --workspace --locked --bin demo $(PROGRAMS) && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers target/debug/demo $(if $(filter 1 yes true,$(KEEP)),--keep)
 
 .PHONY: lint
@@ -63,20 +64,20 @@ test-ansible: deps ## Lint the Ansible role, and test it under load on systemd m
 	python3 -B tests/lab/tests/systemd/ansible/decisions.py
 	cd deploy/ansible && PATH=$(CURDIR)/target/ansible/venv/bin:$$PATH PYTHONDONTWRITEBYTECODE=1 ansible-lint
 	@# With CI set, the tests fail if they cannot boot machines.
-	CI=1 cargo test --locked --package lab --test systemd -- --ignored --test-threads=1 --nocapture scenario::ansible_
+	CI=1 cargo test --workspace --locked --test systemd -- --ignored --test-threads=1 --nocapture scenario::ansible_
 
 .PHONY: brutal
 brutal: deps ## Kill processes during archiving, backup, expiration and restore; ROUNDS=50 FAILOVERS=20 SEED=1
-	@servers=$$(scripts/test-servers) && cargo build --locked --package agent --package ctl --package wal-helper --bins && \
+	@servers=$$(scripts/test-servers) && cargo build --workspace --locked $(PROGRAMS) && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers PGCTL_TEST_ROUNDS=$(or $(ROUNDS),50) PGCTL_TEST_FAILOVERS=$(or $(FAILOVERS),20) \
-	    PGCTL_TEST_SEED=$(or $(SEED),1) cargo test --locked --package lab --test cluster -- --test-threads=1 --nocapture \
+	    PGCTL_TEST_SEED=$(or $(SEED),1) cargo test --workspace --locked --test cluster -- --test-threads=1 --nocapture \
 	    archive_kills::archive_stays_intact archive_kills::restore_is_complete
 
 .PHONY: oracle
 oracle: deps ## Preview every restore of a generated history, and run each pair of options; SEED=1
-	@servers=$$(scripts/test-servers) && cargo build --locked --package agent --package ctl --package wal-helper --bins && \
+	@servers=$$(scripts/test-servers) && cargo build --workspace --locked $(PROGRAMS) && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers PGCTL_TEST_SEED=$(or $(SEED),1) \
-	    cargo test --locked --package lab --test cluster -- --ignored --nocapture restore_oracle::long_run
+	    cargo test --workspace --locked --test cluster -- --ignored --nocapture restore_oracle::long_run
 
 .PHONY: simulate
 simulate: ## Run the fault simulator with more seeds than `make test-full`; SEEDS=100000 FIRST=0
@@ -113,10 +114,10 @@ jepsen-bites: deps ## Disable each safety rule and check that the fault suite fa
 soak: deps ## Check that a busy cluster's memory, descriptors, threads and disk use stay flat; MINUTES=60
 	@$(if $(filter file,$(origin BUILT)),$(MAKE) --no-print-directory build)
 	@servers=$$(scripts/test-servers) && PGCTL_TEST_PG_BINDIRS=$$servers PGCTL_BIN_DIR=$(abspath $(BUILT)) \
-	  PGCTL_SOAK_MINUTES=$(or $(MINUTES),60) cargo test --locked --package lab --test cluster -- --ignored --nocapture soak::
+	  PGCTL_SOAK_MINUTES=$(or $(MINUTES),60) cargo test --workspace --locked --test cluster -- --ignored --nocapture soak::
 
 .PHONY: qualify
-qualify: deps ## Run or continue the release gate, or ONLY some parts or steps; writes bench/results/qualification.json
+qualify: deps ## Run or continue the release gate, or ONLY some steps; writes bench/results/qualification.json
 	@/usr/bin/python3 -B tests/runner/qualify.py $(ONLY)
 
 .PHONY: bench-failover

@@ -25,6 +25,8 @@ jobs:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --no-self-update
+      - name: Check that the release gate has passed on this source
+        run: python3 -B tests/runner/qualify.py nothing
       - run: make package
       - name: Check that the tag names this version
         run: test "v$(target/release/pgctl --version | cut -d' ' -f2)" = "$GITHUB_REF_NAME"

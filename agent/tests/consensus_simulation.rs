@@ -6,7 +6,8 @@
 //! from the seed. tokio's watch channel wakes its waiters in a random order that only an unstable build flag can fix,
 //! so the simulated runtime has its own FIFO watch channel.
 //!
-//! `PGCTL_RAFT_SEEDS` sets the number of seeds. `PGCTL_RAFT_SEED` runs a single seed and prints its outcome.
+//! `PGCTL_RAFT_SEEDS` sets the number of seeds, and `PGCTL_RAFT_FIRST` the first one. `PGCTL_RAFT_SEED` runs a single
+//! seed and prints its outcome.
 #![allow(
     clippy::print_stdout,
     reason = "the statistics of a run are useful with --nocapture"
@@ -66,9 +67,10 @@ fn all_seeds_are_safe_and_recover() {
         return;
     }
     let seeds = env_number("PGCTL_RAFT_SEEDS").unwrap_or(12);
+    let first_seed = env_number("PGCTL_RAFT_FIRST").unwrap_or(0);
     for nodes in [3, 5] {
         let outcomes = run_all(
-            0..seeds,
+            first_seed..first_seed + seeds,
             Plan {
                 nodes,
                 ..Plan::default()

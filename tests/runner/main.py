@@ -15,7 +15,7 @@ from pathlib import Path
 import machine
 import suite
 from filtersets import InvalidInput, parse_filterset, parse_listing, select
-from results import Record, Result, fingerprint, is_timeout, parse_status_line
+from results import Record, Result, fingerprint, is_starved_timeout, is_timeout, parse_status_line, source_files
 
 ROOT = Path(__file__).resolve().parents[2]
 SLOWEST_LISTED = 20
@@ -26,6 +26,8 @@ PROGRAMS = ["--workspace", "--locked", "--bin=pgctl", "--bin=pgctl-agent", "--bi
 OPTIMIZED_FROM = 150
 # nextest's exit code if it ran the tests, and some failed.
 TESTS_FAILED = 100
+# For each value of --retries, whether a failed result is retried.
+RETRIES = {"0": lambda result: False, "1": lambda result: result.timed_out, "starved": is_starved_timeout}
 SIMULATOR_BUILD = ["--cargo-profile", "simulate", "--package", "agent-decide", "--test", "simulation"]
 
 
@@ -37,18 +39,31 @@ def say(text):
     print(text, flush=True)
 
 
+def share(text):
+    number, count = map(int, text.split("/"))
+    if not 1 <= number <= count:
+        raise ValueError(text)
+    return slice(number - 1, None, count)
+
+
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="scripts/run-tests", description=__doc__, allow_abbrev=False)
     parser.epilog = "Other options go to nextest. CONTRIBUTING.md describes the tiers."
-    parser.add_argument("selection", help=f"quick, full, a nextest filterset, or an area: {', '.join(suite.AREAS)}")
+    parser.add_argument("selection", help=f"quick, full, properties, a nextest filterset, or an area: {', '.join(suite.AREAS)}")
     parser.add_argument("--slice", help=f'only this part of the full tier: 1 to {suite.SLICE_COUNT}, or "commit"')
+    parser.add_argument("--group", choices=suite.GROUPS, help="only this group of the release gate")
+    parser.add_argument("--share", type=share, default=slice(None), help='only every Nth test, such as "2/3"')
+    parser.add_argument("--prepare", action="store_true", help="build and download what the tests need, but run none")
     parser.add_argument("--resume", action="store_true", help="omit the tests that have passed on the same source")
     parser.add_argument("--optimized", action="store_true", help="optimize the programs, however few tests are selected")
-    parser.add_argument("--retries", type=int, choices=(0, 1), default=1, help="0 does not retry a timeout either")
+    parser.add_argument("--retries", choices=RETRIES, default="1", help="which timeouts are retried: none, all or starved")
     parser.add_argument("--list", action="store_true", help="print the selected tests instead of running them")
     arguments, nextest_options = parser.parse_known_args()
     arguments.nextest_options = nextest_options
     named = {"quick": suite.QUICK, "full": suite.FULL, **suite.AREAS}
+    if arguments.selection == "properties":
+        sources = (ROOT / name for name in source_files(ROOT) if name.endswith(".rs"))
+        named["properties"] = suite.property_tests(path.read_text() for path in sources if path.is_file())
     if arguments.selection not in named and "(" not in arguments.selection:
         parser.error(f'unknown area "{arguments.selection}"; the areas are: {", ".join(suite.AREAS)}')
     arguments.filterset = named.get(arguments.selection, arguments.selection)
@@ -106,7 +121,7 @@ class Run:
         self.skip_log = record.path.with_suffix(".skips")
         self.failure_log = record.path.with_suffix(".failures")
         self.pressure = machine.PressureLog()
-        self.timeouts = set()
+        self.timeouts = {}
         self.outputs = {}
         self.succeeded = True
         self.interrupted = False
@@ -137,7 +152,7 @@ class Run:
             cpu_pressure_percent=self.pressure.during_last(result.seconds),
         )
         if result.timed_out:
-            self.timeouts.add(result[:2])
+            self.timeouts[result[:2]] = result
         elif result.outcome == "passed" and result[:2] in self.timeouts:
             result = result._replace(outcome="flaky")
         if result.outcome == "passed" and self.has_unexcused_skip(result.test):
@@ -181,14 +196,15 @@ class Run:
         self.succeeded &= code == 0 or (code == TESTS_FAILED and has_failure)
         return code == 0
 
-    def nextest(self, command, tests, retries=0):
+    def nextest(self, command, tests, retries="0"):
         """Runs the tests, and then those that timed out again, one at a time."""
         if not tests:
             return
         filters = [f"--filterset=binary_id(={test.binary_id}) & test(={test.test})" for test in tests]
         self.execute([*command, "--locked", "--color=never", "--retries=0", *filters], tests)
-        timeouts = [test for test in tests if (test.binary_id, test.test) in self.timeouts]
-        if retries and timeouts and not self.interrupted:
+        results = {test: self.timeouts.get((test.binary_id, test.test)) for test in tests}
+        timeouts = [test for test, result in results.items() if result and RETRIES[retries](result)]
+        if timeouts and not self.interrupted:
             say(f"Retrying the tests that timed out: {len(timeouts)}")
             self.nextest(["env", "NEXTEST_TEST_THREADS=1", *command], timeouts)
 
@@ -211,7 +227,8 @@ def report(run, selected):
     outcomes = [run.record.outcome(test) for test in selected]
     for test, outcome in zip(selected, outcomes):
         if run.record.has_failed(test):
-            say(f"{'Failed' if outcome == 'failed' else 'Passed only on a retry'}: {test.binary_id} {test.test}")
+            retry = "Passed after a starved timeout" if run.record.was_only_starved(test) else "Passed only on a retry"
+            say(f"{'Failed' if outcome == 'failed' else retry}: {test.binary_id} {test.test}")
             # A long log is often cut in the middle, and the cause of an error comes last.
             for line in run.outputs.get((test.binary_id, test.test), [])[-ERROR_LINES_REPEATED:]:
                 say(line[:400])
@@ -245,6 +262,9 @@ def main():
         if problems := list(suite.problems(tests, tomllib.loads(Path(".config/nextest.toml").read_text()))):
             raise InvalidInput("\n  ".join(["tests/runner/suite.py does not match the tests:", *problems]))
     selected = select(arguments.filterset, suite.slices(tests)[int(arguments.slice) - 1] if arguments.slice else tests)
+    if arguments.group:
+        selected = suite.groups(selected)[arguments.group]
+    selected = selected[arguments.share]
     if not selected:
         raise InvalidInput("no test is selected")
     if arguments.list:
@@ -269,11 +289,13 @@ def main():
     if len(pending) < len(selected):
         say(f"{len(selected) - len(pending)} tests have already passed on this source; FRESH=1 runs them again.")
     provide_prerequisites(pending, tools)
+    simulated = select(suite.SIMULATOR, pending)
+    if arguments.prepare:
+        return subprocess.call([*nextest, "list", *SIMULATOR_BUILD, "--locked"]) if simulated else 0
     run.forget_skips(pending)
     # A cold build leaves gigabytes of dirty pages, which would stall the first servers' fsync calls.
     os.sync()
 
-    simulated = select(suite.SIMULATOR, pending)
     others = [test for test in pending if test not in (*simulated, suite.DOCTESTS)]
     # The name is short because Unix socket paths below it are limited to 107 bytes.
     scratch = output("mktemp", "-d", "-t", "pgXXX")

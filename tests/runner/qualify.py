@@ -1,6 +1,7 @@
-"""Runs or continues the release gate. Exits with 0 only if every step has passed on the current product source."""
+"""Runs or continues the release gate. Exits with 0 only if every step has passed on its current inputs."""
 
 import argparse
+import itertools
 import json
 import os
 import platform
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import gate
 import machine
+from inputs import Source
 
 ROOT = Path(__file__).resolve().parents[2]
 RECORD = Path("bench/results/qualification.json")
@@ -21,13 +23,12 @@ OVERRIDES = ("PGCTL_", "PROPTEST_", "NEXTEST_", "CARGO_PROFILE_", "RUSTFLAGS", "
 KEPT = ("PGCTL_PG_PREFIX", "PGCTL_LAB_DIR")
 
 
-def execute(step):
-    """Runs a step, and returns its exit code and output. An interruption ends the step's processes too."""
+def execute(command, path):
+    """Runs a command, and returns its exit code and output. An interruption ends its processes too."""
     environment = {key: value for key, value in os.environ.items() if key in KEPT or not key.startswith(OVERRIDES)}
-    path = LOGS / f"{step.name}.log"
     with path.open("w") as log:
         child = subprocess.Popen(
-            ["setpriv", "--pdeathsig=TERM", "bash", "-c", step.command], env=environment | {"CI": "true"},
+            ["setpriv", "--pdeathsig=TERM", "bash", "-c", command], env=environment | {"CI": "true"},
             stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, process_group=0,
         )  # fmt: skip
         try:
@@ -39,70 +40,99 @@ def execute(step):
     return child.returncode, path.read_text(errors="replace")
 
 
+def run_rounds(step, log):
+    """Runs the step's command until it fails or the step's time is over. Returns the result for the record."""
+    started, reading = time.monotonic(), machine.reading()
+    for number in itertools.count():
+        command = step.command_of_round(number)
+        passed, result = gate.judge(step, *execute(command, log))
+        seconds = time.monotonic() - started
+        if not passed or seconds >= step.minutes * 60:
+            break
+    replay = dict(replay=command) if step.has_seeds and not passed else {}
+    return dict(
+        step=step.name, key=step.key, command=step.command_of_round(0), rounds=number + 1, passed=passed, result=result,
+        **replay, seconds=round(seconds), cpu_pressure_percent=machine.pressure_since(reading),
+    )  # fmt: skip
+
+
 def attempt(step, source):
+    if os.geteuid() != 0:
+        sys.exit("qualify: the gate needs root, because tests skip checks without it")
     if subprocess.check_output(["git", "status", "--porcelain", "--", ".", f":!{RECORD.parent}"]):
         sys.exit("qualify: commit your changes first, because the record names the commit")
     commit = subprocess.check_output(["git", "rev-parse", "HEAD"], text=True).strip()
-    started, reading = time.monotonic(), machine.reading()
-    print(f"{step.name}: {step.command}", flush=True)
-    passed, result = gate.judge(step, *execute(step))
-    if gate.source_digests(ROOT) != source:
+    log = LOGS / f"{step.name}.log"
+    print(f"{step.name}: {step.command_of_round(0)}", flush=True)
+    if execute(step.prepare, log)[0] != 0:
+        sys.exit(f"qualify: could not build or download what the step {step.name} needs; see {log}")
+    outcome = run_rounds(step, log)
+    if Source(ROOT).contents != source.contents:
         sys.exit(f"qualify: the source changed during the step {step.name}, so it has no result")
-    print(f"{step.name}: {'passed' if passed else 'FAILED'}: {result}; see {LOGS / step.name}.log", flush=True)
-    return dict(
-        step=step.name, command=step.command, passed=passed, result=result, commit=commit, product=source[0],
-        tests=source[1], date=time.strftime("%F", time.gmtime()), seconds=round(time.monotonic() - started),
-        machine=f"{platform.machine()}, {len(os.sched_getaffinity(0))} cores",
-        cpu_pressure_percent=machine.pressure_since(reading),
-    )  # fmt: skip
+    print(f"{step.name}: {'passed' if outcome['passed'] else 'FAILED'}: {outcome['result']}; see {log}", flush=True)
+    hardware = f"{platform.machine()}, {len(os.sched_getaffinity(0))} cores"
+    return outcome | dict(commit=commit, date=time.strftime("%F", time.gmtime()), machine=hardware)
 
 
 def read_attempts(path):
     return json.loads(path.read_text())["attempts"] if path.exists() else []
 
 
-def states(attempts, source):
-    return {step.name: gate.state(step, attempts, *source) for step in gate.steps(source[0])}
-
-
-def add_attempt(path, new):
-    attempts = [*read_attempts(path), new]
-    steps = states(attempts, (new["product"], new["tests"]))
-    qualified = set(steps.values()) == {"passed"}
-    record = dict(qualified=qualified, product=new["product"], steps=steps, attempts=attempts)
+def write_record(path, source, attempts):
+    steps = gate.steps(source, attempts)
+    verdicts = gate.verdicts(steps, attempts)
+    record = dict(
+        qualified=set(verdicts.values()) == {"passed"}, product=source.digest(source.product()), verdicts=verdicts,
+        steps={step.name: gate.state(step, attempts) for step in steps}, attempts=attempts,
+    )  # fmt: skip
     draft = path.with_suffix(".new")
     draft.write_text(json.dumps(record, indent=2) + "\n")
     draft.replace(path)
 
 
+def report(source, attempts):
+    """Prints what the attempts show about the source, and returns whether it may be released."""
+    steps = gate.steps(source, attempts)
+    for outcome in ("passed", "failed", "not run"):
+        names = [step.name for step in steps if gate.state(step, attempts) == outcome]
+        print(f"{len(names)} {outcome}" + (f": {' '.join(names)}" if names else ""))
+    verdicts = gate.verdicts(steps, attempts)
+    for part, verdict in verdicts.items():
+        print(f"{part}: {'incomplete' if verdict == 'not run' else verdict}")
+    table = gate.maturity_table(verdicts)
+    is_stated = table in (source.root / "README.md").read_text()
+    if not is_stated:
+        print(f"The maturity table in README.md must be:\n{table}", end="")
+    is_qualified = set(verdicts.values()) == {"passed"}
+    print(f"The product source {source.digest(source.product())} is {'qualified' if is_qualified else 'NOT qualified'}.")
+    return is_qualified and is_stated
+
+
+def kind(step):
+    return step.name.partition("-")[0]
+
+
 def main():
     os.chdir(ROOT)
-    source = gate.source_digests(ROOT)
-    steps = list(gate.steps(source[0]))
+    source = Source(ROOT)
+    steps = gate.steps(source, read_attempts(RECORD))
     parser = argparse.ArgumentParser(prog="make qualify", description=__doc__)
-    parser.add_argument("only", nargs="*", help='the parts or steps to run now, or "nothing" to show the state')
+    parser.add_argument("only", nargs="*", help='the steps to run now, such as "ha-1" or "ha", or "nothing"')
     only = parser.parse_args().only
-    known = ["nothing", *dict.fromkeys(step.part for step in steps), *(step.name for step in steps)]
+    known = ["nothing", *dict.fromkeys(name for step in steps for name in (kind(step), step.name))]
     if unknown := [name for name in only if name not in known]:
-        parser.error(f'unknown part or step "{unknown[0]}"; choose from: {" ".join(known)}')
+        parser.error(f'unknown step "{unknown[0]}"; choose from: {" ".join(known)}')
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    LOGS.mkdir(parents=True, exist_ok=True)
     if only != ["nothing"]:
+        LOGS.mkdir(parents=True, exist_ok=True)
         machine.lock(" ".join(["make qualify", *only]))
     for step in steps:
-        is_selected = not only or {step.part, step.name} & set(only)
-        if is_selected and gate.is_due(step, read_attempts(RECORD), *source):
-            if os.geteuid() != 0:
-                sys.exit("qualify: the gate needs root, because tests skip checks without it")
-            add_attempt(RECORD, attempt(step, source))
-    outcomes = states(read_attempts(RECORD), source)
-    for outcome in ("passed", "failed", "not run"):
-        names = [name for name, state in outcomes.items() if state == outcome]
-        print(f"{len(names)} {outcome}" + (f": {' '.join(names)}" if names else ""))
-    qualified = set(outcomes.values()) == {"passed"}
-    print(f"The product source {source[0]} is {'qualified' if qualified else 'NOT qualified'}.")
-    return 0 if qualified else 1
+        is_selected = not only or {kind(step), step.name} & set(only)
+        if is_selected and gate.state(step, read_attempts(RECORD)) == "not run":
+            new = attempt(step, source)
+            write_record(RECORD, source, [*read_attempts(RECORD), new])
+    return 0 if report(source, read_attempts(RECORD)) else 1
 
 
 if __name__ == "__main__":

@@ -11,6 +11,8 @@ from pathlib import Path
 # `outcome` is "passed", "failed", "flaky" (passed only on its retry) or "incomplete" (skipped a check).
 # `cpu_pressure_percent` is None if it is unknown.
 Result = namedtuple("Result", "binary_id test outcome seconds timed_out cpu_pressure_percent", defaults=(False, None))
+# From this CPU pressure on, a test has hardly ever had a core when it wanted one.
+STARVED_PERCENT = 90
 STATUS_LINE = re.compile(r" *([A-Z][-A-Z+ 0-9/]*?) \[ *([\d.]+)s\] (?:\([^)]*\) )?(\S+) (\S+)")
 
 
@@ -32,6 +34,10 @@ def is_timeout(result, failure_log):
     entries = (line.split(" ", 3) for line in failure_log.splitlines())
     kinds = {entry[0] for entry in entries if entry[1:3] == [result.binary_id, result.test]}
     return result.outcome == "failed" and (result.timed_out or "timeout" in kinds) and kinds <= {"timeout"}
+
+
+def is_starved_timeout(result):
+    return result.timed_out and result.cpu_pressure_percent is not None and result.cpu_pressure_percent >= STARVED_PERCENT
 
 
 def source_files(root):
@@ -63,7 +69,7 @@ class Record:
     def __init__(self, path: Path):
         self.path = path
         self.latest = {}
-        self.failures = set()
+        self.failures = {}
         path.parent.mkdir(parents=True, exist_ok=True)
         for line in path.read_text(errors="replace").splitlines() if path.exists() else []:
             try:
@@ -74,8 +80,8 @@ class Record:
 
     def remember(self, result):
         self.latest[result[:2]] = result
-        if result.outcome in ("failed", "flaky"):
-            self.failures.add(result[:2])
+        if result.outcome == "failed":
+            self.failures.setdefault(result[:2], []).append(result)
 
     def add(self, result):
         self.remember(result)
@@ -92,3 +98,7 @@ class Record:
     def has_failed(self, test):
         """Returns whether any attempt has failed. A later pass on the same source does not explain that."""
         return (test.binary_id, test.test) in self.failures
+
+    def was_only_starved(self, test):
+        """Returns whether the test has failed once, by a timeout under CPU starvation."""
+        return list(map(is_starved_timeout, self.failures.get((test.binary_id, test.test), []))) == [True]

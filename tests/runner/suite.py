@@ -1,5 +1,6 @@
 """Divides the tests into tiers, areas and slices, and names what each test needs. CONTRIBUTING.md describes them."""
 
+import re
 import zlib
 
 from filtersets import Test, select, unmatched_terms
@@ -54,7 +55,7 @@ AREAS = {
     "operations": "package(ctl) | "
     + cluster("""assessment combinations integrations operator procedures requests adoption settings delayed_standby departure
         effects idle lab_defaults node_changes outage_risks remedies restart_in_place shared_config takeover_checks visibility
-        without_logins"""),
+        without_logins soak"""),
     "backup": "package(repository) | package(wal-helper) | package(agent-archive) | binary(/^archive_/) | "
     + cluster("""archive backup_deletion backup_files block_reuse archive_kills bucket comparison damage damaged_backups
         damaged_sources lockout replaced_databases copied_templates restore_oracle
@@ -71,7 +72,7 @@ AREAS = {
     "versions": "test(/^(interfaces|version_19)::/) | " + cluster("lifecycle"),
     "released": "test(released) | binary(/^released/) | " + cluster("agent_upgrade"),
     "systemd": "binary(systemd)",
-    "faults": "package(jepsen) | binary(/simulation/) | " + cluster("soak"),
+    "faults": "package(jepsen) | binary(/simulation/)",
 }
 
 # The tests that need the binaries of each release.
@@ -141,6 +142,32 @@ def slices(tests):
     return divided
 
 
+# The release gate divides the full tier by subject, so that a fix repeats only what it can affect. Each group has as
+# many shares as it needs to keep each within 30 minutes on two cores.
+GROUPS = {
+    "ha": 2, "backup": 2, "upgrade": 2, "schema": 1, "operations": 2, "environments": 2, "site": 1, "security": 1,
+    "drivers": 1, "versions": 1, "released": 1, "systemd": 1, "stores": 1, "components": 1, "enumerated": 1,
+}  # fmt: skip
+
+
+def groups(tests):
+    """Divides the full tier among GROUPS. A cluster test belongs to its first area."""
+    filtersets = {"enumerated": SIMULATOR, "systemd": AREAS["systemd"], "stores": AREAS["stores"]}
+    filtersets["components"] = "not binary(cluster)"
+    filtersets |= {name: filterset for name, filterset in AREAS.items() if name in GROUPS}
+    divided, rest = {}, select(FULL, tests)
+    for name, filterset in filtersets.items():
+        divided[name] = select(filterset, rest)
+        rest = [test for test in rest if test not in divided[name]]
+    return divided
+
+
+def property_tests(sources):
+    """Returns a filterset for the tests that follow `proptest!` in these Rust sources."""
+    names = {name for text in sources for name in re.findall(r"#\[test\]\s+fn (\w+)", text.partition("proptest!")[2])}
+    return f"not binary(cluster) & test(/(^|::)({'|'.join(sorted(names))})$/)"
+
+
 def slice_of_commit(commit):
     """Returns the number of the slice that CI runs for a commit ID. Slices are numbered from 1."""
     return int(commit, 16) % SLICE_COUNT + 1
@@ -160,5 +187,7 @@ def problems(tests, nextest_config):
     run_in_ci = select(QUICK, tests) + [test for part in slices(tests) for test in part]
     if sorted(run_in_ci) != sorted(tests):
         yield "the quick tier and the slices do not contain every test exactly once"
+    if sorted(test for group in groups(tests).values() for test in group) != sorted(select(FULL, tests)):
+        yield "the groups of the release gate do not contain every test of the full tier exactly once"
     for test in select(f"binary(cluster) & not ({' | '.join(AREAS.values())})", tests):
         yield f"no area contains the test {test.test}"

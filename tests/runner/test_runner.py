@@ -49,11 +49,21 @@ class Slices(unittest.TestCase):
 
     def test_a_test_outside_the_slices_is_reported(self):
         def is_reported():
-            return any("exactly once" in problem for problem in suite.problems(TESTS, NO_OVERRIDES))
+            return any("slices do not contain" in problem for problem in suite.problems(TESTS, NO_OVERRIDES))
 
         self.assertFalse(is_reported())
         with mock.patch("suite.slices", return_value=suite.slices(TESTS)[:-1]):
             self.assertTrue(is_reported())
+
+    def test_the_groups_contain_the_full_tier_once(self):
+        groups = suite.groups(TESTS)
+        self.assertCountEqual(groups, suite.GROUPS)
+        self.assertCountEqual(sum(groups.values(), []), select(suite.FULL, TESTS))
+        self.assertEqual(names(groups["components"]), ["a_short_run_holds", "doctests"])
+
+    def test_property_tests_are_found_in_the_source(self):
+        filterset = suite.property_tests(["#[test] fn setup() {} proptest! { #[test]\n fn a(x in 0..1) {} }"])
+        self.assertEqual(names(select(filterset, TESTS)), ["cluster::apply::tests::a", "coverage::a"])
 
     def test_slices_without_a_build_of_their_own_are_even(self):
         sizes = [len(part) for part in suite.slices(TESTS)[len(suite.OWN_SLICES) :]]
@@ -106,7 +116,7 @@ class Results(unittest.TestCase):
             self.assertEqual(result, Result("lab::cluster", "a::b", outcome, 12.5, status == "TIMEOUT"), status)
         self.assertIsNone(parse_status_line("        SLOW [>120.000s] lab::cluster a::b"))
 
-    def run_attempts(self, attempts, retries=1):
+    def run_attempts(self, attempts, retries="1", pressure="real"):
         """Runs one test. Each attempt has nextest's status, and what the test logs. Returns the recorded results."""
         directory = Path(tempfile.mkdtemp(dir=self.dir))
         (directory / "attempts").write_text("".join(f"{attempt}\n" for attempt in attempts))
@@ -120,10 +130,12 @@ class Results(unittest.TestCase):
         runner = """if True:
             import main, sys
             run = main.Run(main.Record(main.Path(sys.argv[1], "results")))
-            run.nextest(["sh", "-c", sys.argv[2], f"{sys.argv[1]}/attempts"], main.parse_listing("a test"), int(sys.argv[3]))
+            if sys.argv[4] != "real":
+                run.pressure.during_last = lambda seconds: main.json.loads(sys.argv[4])
+            run.nextest(["sh", "-c", sys.argv[2], f"{sys.argv[1]}/attempts"], main.parse_listing("a test"), sys.argv[3])
             sys.exit(0 if main.report(run, main.parse_listing("a test")) and run.succeeded else 1)
         """
-        command = [sys.executable, "-B", "-c", runner, directory, nextest, str(retries)]
+        command = [sys.executable, "-B", "-c", runner, directory, nextest, retries, pressure]
         process = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True)
         results = [json.loads(line) for line in (directory / "results").read_text().split("\n")[1:]]
         self.assertEqual((process.returncode, process.stderr), (int(results[-1]["outcome"] == "failed"), ""))
@@ -143,7 +155,20 @@ class Results(unittest.TestCase):
             (["PASS timeout", "FAIL"], "passed"),
         ]:
             self.assertEqual([it["outcome"] for it in self.run_attempts(attempts)], expected.split(), attempts)
-        self.assertEqual(len(self.run_attempts(["TIMEOUT", "PASS"], retries=0)), 1)
+        self.assertEqual(len(self.run_attempts(["TIMEOUT", "PASS"], retries="0")), 1)
+
+    def test_the_gate_retries_only_a_timeout_under_recorded_starvation(self):
+        for first, pressure, count in [("TIMEOUT", "95", 2), ("TIMEOUT", "60", 1), ("TIMEOUT", "null", 1), ("FAIL", "95", 1)]:
+            self.assertEqual(len(self.run_attempts([first, "PASS"], "starved", pressure)), count, (first, pressure))
+
+    def test_only_a_single_starved_timeout_is_excused(self):
+        test = TESTS[0]
+        starved = Result(test.binary_id, test.test, "failed", 1.0, True, 95)
+        wrong = starved._replace(timed_out=False)
+        for number, failures in enumerate([[starved], [starved, starved], [wrong], [wrong, starved]]):
+            record = Record(self.dir / str(number))
+            list(map(record.add, failures))
+            self.assertEqual(record.was_only_starved(test), number == 0, failures)
 
     def test_a_result_has_the_cpu_pressure_if_the_kernel_reports_it(self):
         [result] = self.run_attempts(["PASS"])
