@@ -3,34 +3,17 @@
 
 use super::{ClusterAction, CoordinatorView};
 use crate::Decision;
-use agent_core::cluster::Command;
-use agent_core::ids::RequestId;
 
 pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
     let state = &view.state;
-    let pause = state.pause.as_ref();
-    if let Some(until) = pause
-        .and_then(|pause| pause.until)
-        .filter(|until| *until <= view.wall)
-    {
-        let command = Command::Resume {
-            request: RequestId(format!("pause-until-{}", until.0)),
-            at: view.wall,
-        };
+    if let Some(command) = state.expiration_command(None, view.wall) {
         return Some(Decision::execute(
             "pause-is-over",
             ClusterAction::Propose(command),
         ));
     }
-    let mut ends = state.maintenance_until.iter();
-    let (node, until) = ends.find(|(_, until)| **until <= view.wall)?;
-    let command = Command::Maintenance {
-        request: RequestId(format!("maintenance-{node}-until-{}", until.0)),
-        node: *node,
-        on: false,
-        at: view.wall,
-        until: None,
-    };
+    let mut nodes = state.maintenance_until.keys();
+    let command = nodes.find_map(|node| state.expiration_command(Some(*node), view.wall))?;
     Some(Decision::execute(
         "maintenance-is-over",
         ClusterAction::Propose(command),

@@ -239,7 +239,7 @@ fn a_pause_ends_at_its_time_even_without_a_primary() {
     assert!(state.pause.is_none() && state.maintenance.is_empty() && state.maintenance_until.is_empty());
     assert!(!matches!(
         proposal_at(&state, 5_000),
-        Some(Command::Resume { .. } | Command::Maintenance { .. })
+        Some(Command::Resume { .. } | Command::Maintenance { .. } | Command::ExpirePause { .. })
     ));
 }
 

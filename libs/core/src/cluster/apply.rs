@@ -13,8 +13,8 @@ use super::id_allocation::next_node_id;
 use super::outcome::{Applied, Outcome, conflict};
 use super::state::{MAX_HISTORY, MAX_REQUESTS};
 use super::{
-    AUTO, Cause, ClusterState, Command, EpochChange, EpochRecord, EventKind, MemberKind, Pause, Promotion,
-    Settings, SitePhase, StandbyClusterState, SwitchoverOutcome, promotion_gate,
+    AUTO, Cause, ClusterState, Command, EpochChange, EpochRecord, EventKind, MemberKind, Promotion, Settings,
+    SitePhase, StandbyClusterState, SwitchoverOutcome, promotion_gate,
 };
 use crate::ids::{NodeId, RequestId};
 use crate::schedule::TIME_ZONE_LEVEL;
@@ -163,26 +163,9 @@ impl ClusterState {
             Command::ChangeSettings { settings, at, by, .. } => self.change_settings(settings, by, *at),
             Command::Pause {
                 reason, at, until, ..
-            } => {
-                self.pause = Some(Pause {
-                    reason: reason.clone(),
-                    since: *at,
-                    until: *until,
-                });
-                self.record_event(*at, EventKind::Paused, reason.clone());
-                Ok(Applied::Done)
-            }
-            Command::Resume { at, .. } => {
-                if self.pause.take().is_none() {
-                    return Ok(Applied::Unchanged);
-                }
-                self.record_event(
-                    *at,
-                    EventKind::Resumed,
-                    "automatic failover is enabled again".to_owned(),
-                );
-                Ok(Applied::Done)
-            }
+            } => Ok(self.start_pause(reason, *until, *at)),
+            Command::Resume { at, .. } => Ok(self.end_pause(*at)),
+            Command::ExpirePause { node, at } => self.expire_pause(*node, *at),
             Command::Maintenance {
                 node, on, at, until, ..
             } => self.set_maintenance(*node, *on, *until, *at),
@@ -544,6 +527,7 @@ impl Command {
             | Command::RecordRepository { .. }
             | Command::RecordSlots { .. }
             | Command::EndChange { .. }
+            | Command::ExpirePause { .. }
             | Command::RecordStop { .. }
             | Command::Note { .. } => None,
         }

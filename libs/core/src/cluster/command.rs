@@ -356,6 +356,11 @@ pub enum Command {
     EndChange {
         request: RequestId,
     },
+    /// Ends the maintenance of `node`, or else the pause, unless its end is later than `at`. Requires feature level 6.
+    ExpirePause {
+        node: Option<NodeId>,
+        at: WallTime,
+    },
     /// Ends the management of the servers permanently. Requires feature level 6.
     Leave {
         departure: Box<super::Departure>,
@@ -465,6 +470,7 @@ macro_rules! with_time {
             | Command::ChangeSettings { at: $at, .. }
             | Command::Pause { at: $at, .. }
             | Command::Resume { at: $at, .. }
+            | Command::ExpirePause { at: $at, .. }
             | Command::Maintenance { at: $at, .. }
             | Command::StartSwitchover { at: $at, .. }
             | Command::StopForSwitchover { at: $at, .. }

@@ -30,6 +30,7 @@ mod id_allocation;
 mod lineage;
 mod members;
 mod outcome;
+mod pause;
 mod pooler_pause;
 mod procedure;
 pub mod promotion_gate;

@@ -45,6 +45,43 @@ fn maintenance_ends_only_for_the_node_whose_time_has_come() {
     assert_coordinator_waits(&healthy(&state), "holder-is-well");
 }
 
+#[test]
+fn an_expiration_in_flight_does_not_end_an_extension() {
+    let mut state = serving(SyncMode::Quorum);
+    state.level = FEATURE_LEVEL;
+    state.maintenance = nodes(&[N2]);
+    state.maintenance_until = BTreeMap::from([(N2, AT)]);
+    let end_of_maintenance = proposed(&healthy(&state), "maintenance-is-over");
+    state.pause = Some(pause(Some(AT)));
+    let end_of_pause = proposed(&healthy(&state), "pause-is-over");
+    for until in [None, Some(WallTime(AT.0 + 60_000))] {
+        state.pause = Some(pause(until));
+        state.maintenance_until = BTreeMap::from_iter(until.map(|until| (N2, until)));
+        for command in [&end_of_pause, &end_of_maintenance] {
+            state.apply(command).expect("the command is accepted");
+        }
+        assert!(state.pause.is_some() && state.maintenance.contains(&N2));
+    }
+}
+
+#[test]
+fn older_agents_get_the_commands_that_they_know() {
+    let mut state = serving(SyncMode::Quorum);
+    state.level = 5;
+    state.pause = Some(pause(Some(AT)));
+    state.maintenance = nodes(&[N2]);
+    state.maintenance_until = BTreeMap::from([(N2, AT)]);
+    for rule in ["pause-is-over", "maintenance-is-over"] {
+        let end = proposed(&healthy(&state), rule);
+        assert!(matches!(
+            end,
+            Command::Resume { .. } | Command::Maintenance { .. }
+        ));
+        state.apply(&end).expect("the command is accepted");
+    }
+    assert!(state.pause.is_none() && state.maintenance.is_empty());
+}
+
 /// 02:00 UTC on an arbitrary day.
 const RESTART_DUE: WallTime = WallTime(20_000 * 86_400_000 + 2 * 3_600_000);
 
