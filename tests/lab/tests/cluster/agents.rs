@@ -5,13 +5,14 @@
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
-use lab::{Lab, wait_until};
+use lab::{Lab, Mono, wait_until};
 use nix::sys::signal::Signal;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_agent_adopts_the_running_primary() -> Result<()> {
     let lab = Lab::new()?;
-    let mut fixture = Fixture::start(&lab, "adopt", |cluster| cluster.timing("default")).await?;
+    // The long lease outlasts the restart, so a failover would mean that the agent has not adopted the server.
+    let mut fixture = Fixture::start(&lab, "adopt", |cluster| cluster).await?;
     let first_primary = fixture.first_primary.clone();
     let before = fixture
         .cluster
@@ -32,14 +33,9 @@ async fn a_restarted_agent_adopts_the_running_primary() -> Result<()> {
     .await?;
     fixture.cluster.node_mut(&first_primary).start().await?;
     let primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
-    // If the agent took too long to return, a failover is legitimate. Otherwise the server must be the same process.
-    if primary == first_primary {
-        let after = fixture.cluster.node(&first_primary).postmaster_pid();
-        ensure!(
-            after == Some(before),
-            "the server was restarted: {before} became {after:?}"
-        );
-    }
+    assert_eq!(primary, first_primary);
+    fixture.writable_after(Mono::now()).await?;
+    assert_eq!(fixture.cluster.node(&primary).postmaster_pid(), Some(before));
     fixture.finish().await?;
     Ok(())
 }

@@ -7,6 +7,7 @@ use crate::logical_slot_consumers::{slot_status, wait_for_copies};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use nix::sys::signal::Signal;
+use std::process::Command;
 use std::time::Duration;
 
 const CREATE_SLOT: &str =
@@ -187,7 +188,15 @@ async fn a_restarted_agent_leaves_the_gap_for_a_consumer_that_is_ahead() -> Resu
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.node("n2").signal_agent(Signal::SIGKILL)?;
     std::fs::remove_file(&hold)?;
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    wait_until("recovery has ended", RECOVERY_TIMEOUT, || async {
+        let state = Command::new(lab::binaries::newest_postgres()?.join("pg_controldata"))
+            .arg(cluster.node("n2").data_dir()?)
+            .env("LC_ALL", "C")
+            .output()?;
+        ensure!(String::from_utf8(state.stdout)?.contains("in production"));
+        Ok(())
+    })
+    .await?;
     cluster.node_mut("n2").start().await?;
 
     ensure!(cluster.wait_for_primary(RECOVERY_TIMEOUT).await? == "n2");
