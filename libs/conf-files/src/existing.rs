@@ -27,7 +27,7 @@ pub fn operator_settings(data_dir: &Path, external_dir: &Path) -> BTreeMap<Strin
 #[must_use]
 pub fn existing_port(data_dir: &Path, external_dir: &Path) -> Option<u16> {
     let lines = [external_lines(data_dir, external_dir), server_lines(data_dir)].concat();
-    operator_values(lines).get("port")?.trim().parse().ok()
+    pg_formats::parse_integer(operator_values(lines).get("port")?)
 }
 
 /// Finds the `VERSION/NAME/postgresql.conf` below `external_dir` whose `data_directory` is `data_dir`.

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backup_exclusions;
+mod conf_integer;
 mod conf_line;
 mod control_file;
 pub mod layout;
@@ -21,6 +22,7 @@ mod wal_end;
 /// The supported major versions.
 pub const SUPPORTED_VERSIONS: std::ops::RangeInclusive<u32> = 13..=19;
 
+pub use conf_integer::parse_integer;
 pub use conf_line::parse_setting;
 pub use control_file::{ControlFile, ControlState};
 pub use lsn::{Lsn, ParseLsnError};

@@ -47,9 +47,7 @@ pub fn overrides_setting(name: &str, value: &str) -> Option<String> {
     let is_any_of = |values: &[&str]| values.iter().any(|allowed| allowed.eq_ignore_ascii_case(value));
     if let Some((_, minimum)) = MINIMUMS.iter().find(|(parameter, _)| *parameter == name) {
         let mib = || Some(units::Unit::Bytes.parse(value).ok()? >> 20);
-        let is_enough = value
-            .parse()
-            .ok()
+        let is_enough = crate::parse_integer(value)
             .or_else(mib)
             .is_some_and(|number: u64| number >= *minimum);
         let unit = if name == "wal_keep_size" { "MB" } else { "" };

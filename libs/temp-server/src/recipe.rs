@@ -71,9 +71,7 @@ const RESTORE_FILE: &str = "pgctl.conf";
 fn configuration(purpose: Purpose, production: &BTreeMap<String, String>, own: &[(&str, &str)]) -> String {
     // Both WAL sizes must be at least two segments, as production's minimum is. A segment has at most 1 GB.
     let megabytes = |text: &String| {
-        text.parse()
-            .ok()
-            .or_else(|| Some(units::Unit::Bytes.parse(text).ok()? >> 20))
+        pg_formats::parse_integer(text).or_else(|| Some(units::Unit::Bytes.parse(text).ok()? >> 20))
     };
     let minimum: u64 = production.get("min_wal_size").and_then(megabytes).unwrap_or(0);
     let [minimum, maximum] = [80, 1024].map(|default| minimum.clamp(default, 2048).to_string());

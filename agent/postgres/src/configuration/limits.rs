@@ -55,7 +55,7 @@ impl Limit {
     fn wanted(&self, major: u32, user_settings: &BTreeMap<String, String>) -> u32 {
         let value = user_settings
             .get(self.name)
-            .and_then(|value| value.trim().parse().ok());
+            .and_then(|value| pg_formats::parse_integer(value));
         let minimum = if self.name == "max_wal_senders" {
             MIN_WAL_SENDERS
         } else {
@@ -89,7 +89,10 @@ pub(crate) fn keep_raised_limits(control: &mut ControlData, previous: &BTreeMap<
         ("max_locks_per_transaction", &mut limits.max_locks_per_transaction),
         ("max_wal_senders", &mut limits.max_wal_senders),
     ] {
-        if let Some(value) = previous.get(name).and_then(|it| it.parse::<u32>().ok()) {
+        if let Some(value) = previous
+            .get(name)
+            .and_then(|it| pg_formats::parse_integer::<u32>(it))
+        {
             *recorded = value.max(*recorded);
         }
     }

@@ -220,6 +220,9 @@ pub fn same_value(ours: &str, theirs: &str) -> bool {
 
 /// Parses a size into MiB, rounded down. A number without a unit is in MiB, as for the parameters concerned.
 fn size_in_mib(value: &str) -> Option<u64> {
+    if let Some(mib) = pg_formats::parse_integer(value) {
+        return Some(mib);
+    }
     let number_len = value
         .find(|c: char| !(c.is_ascii_digit() || c == '.'))
         .unwrap_or(value.len());

@@ -252,7 +252,9 @@ fn replication_parameters(postgres: &Postgres, upgrade: &Upgrade) -> BTreeMap<St
     minimums.extend(upgrade.options.parameters.clone());
     // Raise each parameter to its minimum, and keep a configured value that is higher.
     for (name, minimums) in minimums {
-        let configured = parameters.get(&name).and_then(|value| value.parse::<u64>().ok());
+        let configured = parameters
+            .get(&name)
+            .and_then(|value| pg_formats::parse_integer::<u64>(value));
         parameters.insert(
             name,
             configured

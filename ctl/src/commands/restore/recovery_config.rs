@@ -124,8 +124,9 @@ fn raise_limits(
     limits: &BTreeMap<&'static str, u32>,
 ) -> std::io::Result<Vec<(&'static str, String)>> {
     let original = isolation::original_settings(data_dir);
-    let is_too_low =
-        |name: &str, needed: u32| original.get(name).and_then(|it| it.parse().ok()) < Some(needed);
+    let is_too_low = |name: &str, needed: u32| {
+        original.get(name).and_then(|it| pg_formats::parse_integer(it)) < Some(needed)
+    };
     let raised = limits.iter().filter(|(name, needed)| is_too_low(name, **needed));
     let mut settings = Vec::from_iter(raised.map(|(name, needed)| (*name, needed.to_string())));
     let lines = String::from_iter(

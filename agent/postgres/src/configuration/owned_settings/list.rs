@@ -358,7 +358,7 @@ impl SettingList<'_> {
 
 /// Returns the operator's number, raised to `minimum`. A missing or invalid number yields `minimum`.
 fn at_least(user: Option<String>, minimum: u32) -> String {
-    user.and_then(|value| value.parse().ok())
+    user.and_then(|value| pg_formats::parse_integer(&value))
         .unwrap_or(0)
         .max(minimum)
         .to_string()
