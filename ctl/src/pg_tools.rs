@@ -12,19 +12,25 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+const DEFAULT_PORT: u16 = 5432;
+
 /// The keys of `[postgres]` in `node.toml` that matter to a restore, with the directories of any major upgrades.
 pub struct PostgresSection {
     pub os_user: Option<String>,
     superuser: String,
     pub data_dir: Option<PathBuf>,
     bin_dirs: Vec<PathBuf>,
+    /// The socket directory of this node's server, if it has libpq's default port.
+    default_host: Option<String>,
 }
 
 impl PostgresSection {
     /// A file without the section yields the defaults.
     pub fn of(file: &Document) -> Result<PostgresSection, toml::de::Error> {
         let directories = file.directories()?;
+        let has_default_port = directories.data_dir.is_some() && file.postgres_port() == Some(DEFAULT_PORT);
         Ok(PostgresSection {
+            default_host: has_default_port.then(|| file.socket_dir().to_owned()),
             os_user: file.typed::<String>("postgres.os_user")?,
             superuser: file.superuser().to_owned(),
             data_dir: directories.data_dir,
@@ -51,23 +57,36 @@ impl PostgresSection {
         candidates.find(|directory| major_version(directory) == Some(major))
     }
 
-    /// Returns a `psql` for `connection`, with the environment that all client programs need there: the overrides and,
-    /// under sudo, the superuser's name if the default role cannot log in. A user in `connection` takes precedence.
+    /// Returns a `psql` for `connection`, with the environment that all client programs need there. Under sudo, if
+    /// libpq's defaults allow no login, that includes the superuser's name, and then the node's socket directory.
+    /// `connection` and the caller's environment take precedence.
     pub fn connect(&self, program: PathBuf, connection: &str) -> Psql {
         let mut psql = Psql {
             program,
             connection: connection.to_owned(),
             environment: Vec::new(),
         };
-        if prepare_login(&mut psql) {
-            return psql;
-        }
-        if Uid::effective().is_root() && std::env::var_os("PGUSER").is_none() {
-            psql.environment.push(("PGUSER", self.superuser.clone()));
-            // If this fails too, the first use reports why.
-            prepare_login(&mut psql);
+        let fallbacks = [
+            ("PGUSER", Some(&self.superuser)),
+            ("PGHOST", self.socket_dir_in_use()),
+        ];
+        let mut fallbacks = fallbacks
+            .into_iter()
+            .filter(|(name, _)| Uid::effective().is_root() && std::env::var_os(name).is_none())
+            .filter_map(|(name, value)| Some((name, value?.clone())));
+        // If the last attempt fails too, the first use reports why.
+        while !prepare_login(&mut psql)
+            && let Some(fallback) = fallbacks.next()
+        {
+            psql.environment.push(fallback);
         }
         psql
+    }
+
+    /// A node on another port is not tried, because the default port can belong to a server that is merely down.
+    fn socket_dir_in_use(&self) -> Option<&String> {
+        let socket = |dir: &String| Path::new(dir).join(format!(".s.PGSQL.{DEFAULT_PORT}"));
+        self.default_host.as_ref().filter(|dir| socket(dir).exists())
     }
 }
 
