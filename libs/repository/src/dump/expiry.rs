@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Deletes old dumps among those whose IDs begin with `prefix`, and returns the number deleted.
 ///
 /// A run is one execution of the dump schedule, which writes one dump per database. The finished dumps of the newest
-/// `keep` runs are kept. An unfinished dump is deleted if it was last written before `abandoned_before_ms`.
+/// `keep` complete runs are kept. An unfinished dump is deleted if it was last written before `abandoned_before_ms`.
 ///
 /// # Errors
 ///
@@ -61,19 +61,29 @@ fn run_of(id: &str) -> String {
     id.splitn(4, '-').take(3).collect::<Vec<_>>().join("-")
 }
 
+/// Returns the newest runs, back to the `count`th that has every database of the newest. A run that has failed midway
+/// must not displace a complete one.
 fn newest_runs(oldest_first: &[Dump], prefix: &str, count: usize) -> Vec<String> {
-    let mut runs = Vec::new();
+    let mut runs: Vec<(String, BTreeSet<&str>)> = Vec::new();
     for dump in oldest_first
         .iter()
         .rev()
         .filter(|dump| dump.id.starts_with(prefix))
     {
         let run = run_of(&dump.id);
-        if !runs.contains(&run) && runs.len() < count {
-            runs.push(run);
+        if let Some((_, databases)) = runs.iter_mut().find(|(id, _)| *id == run) {
+            databases.insert(&dump.database);
+        } else {
+            runs.push((run, BTreeSet::from([dump.database.as_str()])));
         }
     }
-    runs
+    let mut complete = 0;
+    let kept = runs.iter().take_while(|(_, databases)| {
+        let is_kept = complete < count;
+        complete += usize::from(databases.is_superset(&runs[0].1));
+        is_kept
+    });
+    kept.map(|(id, _)| id.clone()).collect()
 }
 
 /// Returns when each dump was last written, by ID. Unfinished dumps have no metadata, so this uses the object listing.
@@ -96,4 +106,23 @@ fn last_write_times(
 fn dump_id<'a>(incarnation: &IncarnationKey, key: &'a str) -> Option<&'a str> {
     let directory = format!("{}/", incarnation.dumps());
     key.strip_prefix(directory.as_str())?.split('/').next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_that_has_failed_midway_displaces_no_complete_one() {
+        let incarnation = IncarnationKey::new("demo", pg_formats::SystemId(1));
+        let dumps = ["1-1-a", "1-1-b", "2-1-a", "2-1-b", "3-1-a", "3-2-a", "3-2-b"].map(|name| Dump {
+            database: name[4..].to_owned(),
+            ..Dump::new(&format!("dump-{name}-0"), &incarnation)
+        });
+        assert_eq!(newest_runs(&dumps, "dump-", 1), ["dump-3-2"]);
+        assert_eq!(
+            newest_runs(&dumps, "dump-", 2),
+            ["dump-3-2", "dump-3-1", "dump-2-1"]
+        );
+    }
 }
