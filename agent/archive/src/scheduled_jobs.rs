@@ -202,7 +202,7 @@ fn start_job(
     match job.kind {
         JobKind::Backup => start_backup(archive, consensus, meters, state, job),
         JobKind::Drill => start_drill(archive, Arc::clone(consensus), state, job.id),
-        JobKind::Dump => start_dump(archive, state, job.id),
+        JobKind::Dump => start_dump(archive, state, job),
         JobKind::Expire => async move { Ok(maintenance::expire_all(archive).await?.into()) }.boxed(),
         JobKind::Verify => start_verification(archive, state.settings.verify_share_percent),
     }
@@ -260,13 +260,16 @@ fn start_drill(
     .boxed()
 }
 
-fn start_dump(archive: Arc<Archive>, state: &ClusterState, id: String) -> JobFuture {
+fn start_dump(archive: Arc<Archive>, state: &ClusterState, job: JobRun) -> JobFuture {
     let names = state.settings.dump_databases.split(',');
     let databases = names.filter(|name| !name.is_empty()).map(str::to_owned).collect();
     let runs_to_keep = state.settings.dump_keep as usize;
     let connections = state.settings.dump_jobs;
+    let mut attempts = state.jobs.attempts_for(job.kind, job.due);
+    let is_retry = attempts.any(|record| record.outcome == JobOutcome::Failed);
     async move {
-        let summary = dumps::run_scheduled(archive, id, databases, runs_to_keep, connections).await?;
+        let summary =
+            dumps::run_scheduled(archive, job.id, databases, runs_to_keep, connections, is_retry).await?;
         Ok(summary.into())
     }
     .boxed()

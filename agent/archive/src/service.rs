@@ -396,6 +396,7 @@ impl ArchiveRpc for ArchiveService {
             selection: DumpSelection::requested(databases, globals),
             keep_until_ms: keep_until_unix_ms,
             jobs: jobs.min(16),
+            is_retry: false,
         };
         let ((sender, receiver), consensus) = (mpsc::channel(4), Arc::clone(&self.consensus));
         let handle = job_runtime(&archive)?;

@@ -116,13 +116,18 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let databases = select_databases(&client, &args.database).await?;
     let mut counts = Counts::default();
     'databases: for database in &databases {
-        let client = server.connect(Some(database)).await?;
-        client
-            .rows(THROTTLE_SQL)
-            .await
-            .map_err(|error| connection_error(counts.attempted, &error))?;
-        let tables = query(&client, args.what.tables_query()).await?;
-        for table in tables.read(quoted_table_name).map_err(unexpected_result)? {
+        let (client, tables) = match open_database(&server, database, args.what).await {
+            Ok(opened) => opened,
+            Err(failure) => {
+                // The first session shows whether the whole server has gone.
+                let probe = client.rows(IS_PRIMARY).await;
+                probe.map_err(|error| connection_error(counts.attempted, &error))?;
+                eprintln!("could not read database \"{database}\": {}", failure.message());
+                counts.unread_databases += 1;
+                continue;
+            }
+        };
+        for table in tables {
             if is_time_up() {
                 eprintln!("time limit reached; run the command again to continue");
                 break 'databases;
@@ -131,24 +136,48 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             show(format, result)?;
         }
     }
-    let Counts { attempted, failed } = counts;
-    if failed > 0 {
-        return Err(Failure::refused(
-            "maintenance-failed",
-            format!("could not process {failed} of {attempted} tables"),
-        ));
-    }
-    if attempted == 0 && format == Format::Table && !is_time_up() {
+    counts.require_success()?;
+    if counts.attempted == 0 && format == Format::Table && !is_time_up() {
         output::line("no table needs maintenance")?;
     }
     Ok(())
 }
 
-/// The numbers of tables so far.
+/// Opens a throttled session, and lists the tables that need the operation.
+async fn open_database(
+    server: &Server,
+    database: &str,
+    operation: Operation,
+) -> Result<(Client, Vec<String>), Failure> {
+    let client = server.connect(Some(database)).await?;
+    query(&client, THROTTLE_SQL).await?;
+    let tables = query(&client, operation.tables_query()).await?;
+    Ok((client, tables.read(quoted_table_name).map_err(unexpected_result)?))
+}
+
+/// The numbers of tables so far, and of the databases whose tables could not be listed.
 #[derive(Default)]
 struct Counts {
     attempted: usize,
     failed: usize,
+    unread_databases: usize,
+}
+
+impl Counts {
+    fn require_success(&self) -> Result<(), Failure> {
+        let tables = format!("{} of {} tables", self.failed, self.attempted);
+        let databases = units::counted(self.unread_databases, "database");
+        let what = match (self.failed, self.unread_databases) {
+            (0, 0) => return Ok(()),
+            (_, 0) => tables,
+            (0, _) => databases,
+            _ => format!("{databases} and {tables}"),
+        };
+        Err(Failure::refused(
+            "maintenance-failed",
+            format!("could not process {what}"),
+        ))
+    }
 }
 
 /// Processes one table once the standbys have caught up, and counts it.

@@ -63,7 +63,7 @@ impl Target {
             for host in &hosts {
                 last_error = match self.try_host(host, Goal::Session(required_attrs)).await {
                     Ok(connection) => return Ok(connection),
-                    Err(error) => error,
+                    Err(error) => error.for_database(self.get("dbname").unwrap_or_default()),
                 };
                 host_errors.push(match &host.location {
                     HostLocation::Address(address) => format!("{address}:{}: {last_error}", host.port),

@@ -50,6 +50,16 @@ impl Database {
     }
 }
 
+/// Explains why a login to a database that [`DATABASES`] has listed says that it does not exist.
+pub const NAME_IS_NOT_UTF8: &str = "the database's name is not valid UTF-8; find it with \"psql --list\", and rename it \
+    from a database that has the name's encoding";
+
+/// Returns whether `name` was stored in another encoding than UTF-8. A login needs the original bytes, which are lost.
+#[must_use]
+pub fn is_garbled(name: &str) -> bool {
+    name.contains(char::REPLACEMENT_CHARACTER)
+}
+
 /// Returns the ordinary databases in the result of [`DATABASES`].
 pub fn ordinary_databases(rows: &Rows) -> Result<Vec<Database>, RowError> {
     let mut databases = rows.read(Database::from_row)?;

@@ -1,5 +1,6 @@
 //! Connection errors.
 
+use crate::catalog::{NAME_IS_NOT_UTF8, is_garbled};
 use std::{fmt, io};
 
 /// An `ErrorResponse` message.
@@ -64,6 +65,17 @@ impl Error {
             Error::Server(error) => Some(&error.sqlstate),
             _ => None,
         }
+    }
+
+    /// Adds the reason why the server does not know a database whose name it has listed.
+    pub(crate) fn for_database(mut self, name: &str) -> Error {
+        if let Error::Server(error) = &mut self
+            && error.sqlstate == "3D000"
+            && is_garbled(name)
+        {
+            error.details += &format!("; {NAME_IS_NOT_UTF8}");
+        }
+        self
     }
 
     /// Whether the server is starting, stopping or not yet consistent.

@@ -3,7 +3,7 @@
 use crate::Archive;
 use crate::dump::error::DumpError;
 use crate::local_server::{self, MAINTENANCE_DATABASE};
-use pg_client::catalog::{DATABASES, Database, ordinary_databases};
+use pg_client::catalog::{DATABASES, Database, is_garbled, ordinary_databases};
 use pg_client::settings::Group;
 use pg_client::{Rows, Target};
 
@@ -41,6 +41,7 @@ impl Catalog {
     /// Returns `None` if the database accepts no connection, which `pg_dump` then reports.
     pub(crate) async fn lc_monetary(&self, database: &str) -> Result<Option<String>, DumpError> {
         match self.query(database, "SHOW lc_monetary").await {
+            Err(DumpError::Connect(_)) if is_garbled(database) => Err(DumpError::GarbledName),
             Err(DumpError::Connect(_)) => Ok(None),
             rows => Ok(Some(rows?.value::<String>()?)),
         }

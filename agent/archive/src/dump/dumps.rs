@@ -2,10 +2,11 @@
 //!
 //! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
+use crate::Archive;
 use crate::dump::catalog::Catalog;
 use crate::dump::client::{collect_messages, globals_command, pg_dump_command};
+use crate::dump::directory_dump::dump_in_parallel;
 use crate::dump::error::DumpError;
-use crate::{Archive, dump::directory_dump};
 use agent_ports::wall_time::now_ms;
 use proto::archive::{DumpEntry, DumpProgress};
 use repository::{Dump, DumpWriter, IncarnationKey, Repository, expire_dumps};
@@ -71,6 +72,8 @@ pub(crate) struct DumpOptions {
     pub keep_until_ms: Option<i64>,
     /// The number of parallel connections per database, from 1 to 16.
     pub jobs: u32,
+    /// A retry stops at its first failure. A database that always fails would otherwise multiply the others' dumps.
+    pub is_retry: bool,
 }
 
 /// Takes the dumps, and streams the progress and the result to a client.
@@ -108,12 +111,14 @@ pub(crate) async fn run_scheduled(
     databases: Vec<String>,
     keep: usize,
     jobs: u32,
+    is_retry: bool,
 ) -> Result<String, DumpError> {
     let options = DumpOptions {
         id,
         selection: DumpSelection::requested(databases, false),
         keep_until_ms: None,
         jobs,
+        is_retry,
     };
     // No client receives the progress.
     let (sender, _) = mpsc::channel(1);
@@ -157,80 +162,128 @@ async fn dump_all(
     sender: &mpsc::Sender<Result<DumpProgress, Status>>,
     finished_dumps: &mut Vec<DumpEntry>,
 ) -> Result<(), DumpError> {
-    let facts = archive.source.facts().await?;
+    let server_version = archive.source.facts().await?.server_version;
     let (incarnation, repositories) = archive.all_repositories().await?;
     archive.repository_set.check_shared()?;
-    let catalog = Catalog::of_node(archive, facts.server_version)?;
-    let databases = options.selection.databases(&catalog).await?;
-    for database in databases {
-        let label = if database.is_empty() { "globals" } else { &database };
-        // The ID is part of object keys, so replace any special characters in the database name.
-        let sanitized: String = label
-            .chars()
-            .map(|c| if c.is_ascii_alphanumeric() { c } else { '-' })
-            .collect();
-        let metadata = Dump {
-            node: archive.config.node.clone(),
-            database: database.clone(),
-            server_version: facts.server_version,
-            begun_ms: now_ms(),
-            keep_until_ms: options.keep_until_ms,
-            lc_monetary: match database.is_empty() {
-                true => None,
-                false => catalog.lc_monetary(&database).await?,
-            },
-            ..Dump::new(
-                &format!("{}-{sanitized}-{}", options.id, finished_dumps.len()),
-                &incarnation,
-            )
-        };
+    let run = Run {
+        archive,
+        options,
+        catalog: Catalog::of_node(archive, server_version)?,
+        server_version,
+        incarnation,
+        repositories,
+        sender,
+    };
+    let databases = options.selection.databases(&run.catalog).await?;
+    let mut failures = Vec::new();
+    for (number, database) in databases.iter().enumerate() {
+        match Box::pin(run.dump(number, database)).await {
+            Ok(dump) => {
+                tracing::info!(dump = dump.id, bytes = dump.bytes, "dump completed");
+                finished_dumps.push(DumpEntry {
+                    id: dump.id,
+                    database: dump.database,
+                    bytes: dump.bytes,
+                    stored_bytes: dump.stored_bytes,
+                });
+            }
+            Err(error) => {
+                let continues = error.concerns_one_database() && !options.is_retry;
+                failures.push((label(database).to_owned(), error));
+                if !continues {
+                    let rest = Vec::from_iter(databases[number + 1..].iter().map(|it| label(it)));
+                    failures.extend((!rest.is_empty()).then(|| (rest.join(", "), DumpError::Skipped)));
+                    break;
+                }
+            }
+        }
+    }
+    match failures.is_empty() {
+        true => Ok(()),
+        false => Err(DumpError::Databases(failures)),
+    }
+}
+
+fn label(database: &str) -> &str {
+    if database.is_empty() { "globals" } else { database }
+}
+
+/// What the dumps of one request share.
+struct Run<'a> {
+    archive: &'a Arc<Archive>,
+    options: &'a DumpOptions,
+    catalog: Catalog,
+    server_version: u32,
+    incarnation: IncarnationKey,
+    repositories: Vec<Repository>,
+    sender: &'a mpsc::Sender<Result<DumpProgress, Status>>,
+}
+
+impl Run<'_> {
+    /// Dumps the request's database with this number. An empty name selects the global objects.
+    async fn dump(&self, number: usize, database: &str) -> Result<Dump, DumpError> {
+        let Run {
+            archive,
+            catalog,
+            repositories,
+            incarnation,
+            ..
+        } = self;
+        let metadata = self.metadata(number, database).await?;
         let report_bytes = |bytes: u64| {
             let progress = DumpProgress {
-                database: label.to_owned(),
+                database: label(database).to_owned(),
                 bytes,
-                ended: false,
-                error: String::new(),
-                dumps: Vec::new(),
+                ..DumpProgress::default()
             };
             // Progress messages are dropped rather than waited for.
-            let _ = sender.try_send(Ok(progress));
+            let _ = self.sender.try_send(Ok(progress));
         };
+        let jobs = self.options.jobs;
         // The global objects cannot be dumped in parallel.
-        let dump = if options.jobs > 1 && !database.is_empty() {
-            directory_dump::dump_in_parallel(
+        if jobs > 1 && !database.is_empty() {
+            dump_in_parallel(
                 archive,
-                &catalog,
-                &repositories,
-                &incarnation,
+                catalog,
+                repositories,
+                incarnation,
                 metadata,
-                options.jobs,
+                jobs,
                 report_bytes,
             )
             .await
         } else {
             dump_one(
                 archive,
-                &catalog,
-                &repositories,
-                &incarnation,
+                catalog,
+                repositories,
+                incarnation,
                 metadata,
                 report_bytes,
             )
             .await
-        };
-        let dump = dump.map_err(|error| DumpError::Database {
-            label: label.to_owned(),
-            source: Box::new(error),
-        })?;
-        tracing::info!(dump = dump.id, bytes = dump.bytes, "dump completed");
-        finished_dumps.push(DumpEntry {
-            id: dump.id,
-            database: dump.database,
-            bytes: dump.bytes,
-            stored_bytes: dump.stored_bytes,
-        });
+        }
     }
-    Ok(())
+
+    async fn metadata(&self, number: usize, database: &str) -> Result<Dump, DumpError> {
+        // The ID is part of object keys, so replace any special characters in the database name.
+        let sanitized = label(database).replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+        Ok(Dump {
+            node: self.archive.config.node.clone(),
+            database: database.to_owned(),
+            server_version: self.server_version,
+            begun_ms: now_ms(),
+            keep_until_ms: self.options.keep_until_ms,
+            lc_monetary: match database.is_empty() {
+                true => None,
+                false => self.catalog.lc_monetary(database).await?,
+            },
+            ..Dump::new(
+                &format!("{}-{sanitized}-{number}", self.options.id),
+                &self.incarnation,
+            )
+        })
+    }
 }
 
 /// Streams one dump into the repositories. An empty `metadata.database` selects the global objects.

@@ -10,9 +10,13 @@ use units::Size;
 /// Why a dump failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DumpError {
-    /// Names the database, or `globals`, whose dump failed.
-    #[error("{label}: {source}")]
-    Database { label: String, source: Box<DumpError> },
+    /// Names each database, or `globals`, whose dump failed.
+    #[error("{}", Vec::from_iter(.0.iter().map(|(label, error)| format!("{label}: {error}"))).join("; "))]
+    Databases(Vec<(String, DumpError)>),
+    #[error("not dumped after that error")]
+    Skipped,
+    #[error("{}", pg_client::catalog::NAME_IS_NOT_UTF8)]
+    GarbledName,
     #[error(transparent)]
     Server(#[from] PortError),
     #[error(transparent)]
@@ -48,4 +52,19 @@ pub(crate) enum DumpError {
     NoSpace { dir: PathBuf, needed: Size, free: Size },
     #[error("dump canceled because the volume of \"{dir}\" is almost full; retry with --jobs 1")]
     AlmostFull { dir: PathBuf },
+}
+
+impl DumpError {
+    /// Returns whether the dump of another database can still succeed.
+    pub(crate) fn concerns_one_database(&self) -> bool {
+        matches!(
+            self,
+            DumpError::GarbledName
+                | DumpError::NoDatabase
+                | DumpError::NoSpace { .. }
+                | DumpError::Program { .. }
+                | DumpError::Query(_)
+                | DumpError::Row(_)
+        )
+    }
 }

@@ -17,7 +17,7 @@ use agent_core::cluster::{ClusterState, TransferMode, UPGRADE_LEVEL};
 use agent_core::view::ClusterView;
 use agent_ports::{SchemaServer, SqlRole, SqlSession};
 use agent_postgres::Instance;
-use pg_client::catalog::VALID_DATABASE;
+use pg_client::catalog::{NAME_IS_NOT_UTF8, VALID_DATABASE, is_garbled};
 use proto::upgrade::{Check as Found, PlanReply, SuggestedStatement};
 use std::path::Path;
 
@@ -62,6 +62,16 @@ impl Databases {
         }
         Ok(databases)
     }
+
+    /// Returns a blocking result if no login can name a database.
+    fn check_names(&self) -> Option<Found> {
+        let garbled = self.names.iter().filter(|name| is_garbled(name));
+        let findings = Vec::from_iter(garbled.map(|name| format!("{name}: {NAME_IS_NOT_UTF8}")));
+        (!findings.is_empty()).then(|| Found {
+            next: "Rename each one.".to_owned(),
+            ..check_result(plan::CLOSED_DATABASES, Severity::Block, findings)
+        })
+    }
 }
 
 impl Planner<'_> {
@@ -77,6 +87,14 @@ impl Planner<'_> {
             side_by_side::check_watchdog(state, self.view),
         ];
         let databases = Databases::read(session).await?;
+        // The other checks connect to every database.
+        if let Some(blocker) = databases.check_names() {
+            checks.push(blocker);
+            return Ok(PlanReply {
+                checks,
+                ..PlanReply::default()
+            });
+        }
         if let Ok(new_bin_dir) = find_bin_dir(self.bin_dir, self.to).await {
             checks.push(check_extensions(server, &new_bin_dir, &databases.names).await?);
         }

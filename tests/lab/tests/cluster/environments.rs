@@ -200,6 +200,42 @@ async fn an_invalid_database_stops_no_dump_drill_or_upgrade() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_database_without_a_utf8_name_is_reported_and_the_others_are_processed() -> Result<()> {
+    let (lab, (old, new)) = (Lab::with_hosts()?, two_versions()?);
+    let tour = Tour::start(&lab, &old).await?;
+    let latin = "CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0";
+    tour.sql("postgres", &[latin]).await?;
+    // The server converts the name to the encoding of the session's database.
+    let create = ["SET client_encoding = UTF8", "CREATE DATABASE \"café\""];
+    tour.sql("latin", &create).await?;
+    tour.open_shop().await?;
+    tour.sql("shop", &["CREATE TABLE public.fresh AS SELECT 1 AS id"])
+        .await?;
+
+    let cluster = &tour.cluster;
+    expect_failure(cluster, &["dump", "create"], 1, &["not valid UTF-8"]).await?;
+    let dumps = json(cluster, &["dump", "list"]).await?.to_string();
+    ensure!(dumps.contains("-shop-") && dumps.contains("-globals-"), "{dumps}");
+
+    let analyze = ["maintenance", "analyze", &tour.uri("postgres")];
+    let output = run_pgctl(cluster, &analyze).await?;
+    ensure!(
+        output.code == 1 && output.stderr.contains("not valid UTF-8"),
+        "{output:?}"
+    );
+    let is_analyzed = "SELECT count(*) FROM pg_stats WHERE tablename = 'fresh'";
+    ensure!(tour.sql("shop", &[is_analyzed]).await?.trim() == "1");
+
+    let plan = tour.plan_upgrade(&new, "--copy-rows").await;
+    let plan = plan.unwrap_or_else(|error| format!("{error:#}"));
+    ensure!(
+        plan.contains("closed-databases") && plan.contains("not valid UTF-8"),
+        "{plan}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_update_reaches_each_row_once_whatever_its_key_and_policies() -> Result<()> {
     const TABLES: &str = "CREATE SCHEMA ext; GRANT USAGE ON SCHEMA ext TO app; CREATE EXTENSION citext SCHEMA ext;
         CREATE EXTENSION ltree SCHEMA ext; SET ROLE app; SET search_path = shop;
