@@ -84,11 +84,29 @@ async fn short_run() -> Result<()> {
                 1
             }
         };
-        Destination::ALL
+        let mut chosen = Destination::ALL
             .map(|one| cover(&all, |it| it == one, limit(one)))
-            .concat()
+            .concat();
+        chosen.push(time_of_the_commit_before_the_first_backup(all));
+        chosen
     })
     .await
+}
+
+/// The backup ends after that time but before the next commit, so it has exactly the rows of the target. The second
+/// repository has expired nothing.
+fn time_of_the_commit_before_the_first_backup(all: Vec<Request>) -> Request {
+    let is_wanted = |it: &Request| {
+        (it.destination, it.repository) == (Destination::Directory, Some(1))
+            && it.rows == [1]
+            && matches!(&it.options[..], [target] if target.starts_with("--to-time"))
+    };
+    let mut request = all
+        .into_iter()
+        .find(is_wanted)
+        .expect("every history has this request");
+    request.verdict = Verdict::Possible;
+    request
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -149,9 +149,10 @@ impl Choice<'_> {
         let is_before_next_commit =
             |it: &Backup| matches!(self.kind, Kind::Time) && !self.is_exclusive && it.rows == rows;
         let is_too_early = usable.is_empty()
-            && self
-                .backup
-                .is_none_or(|it| it.is_from_primary && !is_before_next_commit(it));
+            && match self.backup {
+                Some(named) => named.is_from_primary && !is_before_next_commit(named),
+                None => !history.backups.iter().any(is_before_next_commit),
+            };
         if self.timeline == Timeline::Unknown || rows.is_empty() || is_too_early {
             Verdict::Impossible
         } else if usable.is_empty() || is_ambiguous || may_have_expired {
