@@ -3,7 +3,7 @@
 
 use crate::archive::{create_repository_dir, newest_segment, wait_until_archived};
 use crate::cli_helpers::events;
-use crate::fixture::{Fixture, RECOVERY_TIMEOUT, check_history, stop_writer};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, check_history, stop_writer, wait_for_value};
 use crate::rejoin::{diverge, ensure_diverged_table_is_gone};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, sql, wait_until};
@@ -330,9 +330,13 @@ async fn write_wal_until_removed_from(cluster: &Cluster, primary: &str, nodes: &
                     sql::query(primary, "SELECT pg_logical_emit_message(true, 'lab', 'x')").await?;
                     sql::query(primary, "SELECT pg_switch_wal()").await?;
                 }
-                for address in [primary, address] {
-                    sql::query(address, "CHECKPOINT").await?;
-                }
+                // A restartpoint at an earlier checkpoint would remove the old segments instead of recycling them.
+                sql::query(primary, "CHECKPOINT").await?;
+                let end = sql::value(primary, "SELECT pg_current_wal_flush_lsn()").await?;
+                let has_replayed =
+                    format!("SELECT NOT pg_is_in_recovery() OR pg_last_wal_replay_lsn() >= '{end}'");
+                wait_for_value(address, &has_replayed, "t").await?;
+                sql::query(address, "CHECKPOINT").await?;
                 ensure!(
                     sql::value(address, &count_old_segments_sql).await? == "0",
                     "old segments remain"
