@@ -213,7 +213,11 @@ async fn a_database_without_a_utf8_name_is_reported_and_the_others_are_processed
         .await?;
 
     let cluster = &tour.cluster;
-    expect_failure(cluster, &["dump", "create"], 1, &["not valid UTF-8"]).await?;
+    let output = run_pgctl(cluster, &["dump", "create"]).await?;
+    ensure!(
+        output.code == 1 && output.stderr.contains("not valid UTF-8"),
+        "{output:?}"
+    );
     let dumps = json(cluster, &["dump", "list"]).await?.to_string();
     ensure!(dumps.contains("-shop-") && dumps.contains("-globals-"), "{dumps}");
 
