@@ -28,14 +28,38 @@ const TOO_MANY_CONNECTIONS: &str = "53300";
 pub(super) struct StandaloneWatch {
     /// It is locked during a probe.
     probes: tokio::sync::Mutex<Probes>,
-    /// The last node whose server was found running alone, when, and for how long that counts.
-    found: parking_lot::Mutex<Option<(NodeId, MonoTime, Duration)>>,
+    suspicion: parking_lot::Mutex<Option<Suspicion>>,
+}
+
+/// The last sign that a node's server is running alone.
+#[derive(Clone, Copy)]
+struct Suspicion {
+    node: NodeId,
+    since: MonoTime,
+    lasts: Duration,
 }
 
 #[derive(Default)]
 struct Probes {
     last: Option<MonoTime>,
-    first_doubt: Option<MonoTime>,
+    /// The node whose latest probes have all been unclear, and the time of the first of them.
+    doubt: Option<(NodeId, MonoTime)>,
+}
+
+impl Probes {
+    /// Records a finding, and returns for how long it keeps this node from pledging.
+    fn record(&mut self, holder: NodeId, finding: Finding, now: MonoTime) -> Option<Duration> {
+        self.last = Some(now);
+        let earlier_doubt = self.doubt.take().filter(|(node, _)| *node == holder);
+        match finding {
+            Finding::Alone => Some(RETURN_TIME),
+            Finding::NotAlone => None,
+            Finding::Unclear => {
+                let (_, since) = self.doubt.insert(earlier_doubt.unwrap_or((holder, now)));
+                (now.since(*since) < DOUBT_TIME).then_some(PROBE_INTERVAL)
+            }
+        }
+    }
 }
 
 enum Finding {
@@ -66,17 +90,13 @@ async fn probe(node: &Node, state: &ClusterState, holder: NodeId) {
         return;
     }
     let (finding, now) = (examine(state, holder).await, node.clock.now());
-    let period = match finding {
-        Finding::Alone => Some(RETURN_TIME),
-        Finding::Unclear if now.since(*probes.first_doubt.get_or_insert(now)) < DOUBT_TIME => {
-            Some(PROBE_INTERVAL)
-        }
-        Finding::Unclear | Finding::NotAlone => None,
-    };
-    if let Some(period) = period {
-        *node.standalone.found.lock() = Some((holder, now, period));
+    if let Some(lasts) = probes.record(holder, finding, now) {
+        *node.standalone.suspicion.lock() = Some(Suspicion {
+            node: holder,
+            since: now,
+            lasts,
+        });
     }
-    probes.last = Some(now);
 }
 
 async fn examine(state: &ClusterState, holder: NodeId) -> Finding {
@@ -121,12 +141,13 @@ impl Node {
     /// Returns the blocked check while the primary runs without its agent, or that agent is taking it back.
     pub(crate) fn standalone_primary(&self) -> Option<Reason> {
         let (state, view, now) = (self.consensus.state(), self.reports.view(), self.clock.now());
-        let (holder, at, period) =
-            (*self.standalone.found.lock()).filter(|(holder, ..)| state.holder == Some(*holder))?;
-        let report = view.fresh(holder, now, now.since(at));
+        let suspicion = (*self.standalone.suspicion.lock()).filter(|it| state.holder == Some(it.node))?;
+        let age = now.since(suspicion.since);
+        // Only a report from after the probe shows that the agent is back.
+        let report = view.fresh(suspicion.node, now, age);
         let is_back = report.is_some_and(|it| it.pg.as_ref().is_some_and(|pg| pg.position().is_some()));
-        let name = state.name_of(holder);
-        (!is_back && now.since(at) <= period).then(|| {
+        let name = state.name_of(suspicion.node);
+        (!is_back && age <= suspicion.lasts).then(|| {
             check::PRIMARY_HAS_ITS_AGENT.blocked(
                 format!(
                     "node \"{name}\" may be accepting commits without its agent, so no other node is promoted"
@@ -134,5 +155,28 @@ impl Node {
                 format!("Start the agent on node \"{name}\", or stop its server."),
             )
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_new_doubt_gets_the_whole_time() {
+        let mut probes = Probes::default();
+        for (seconds, node, finding, is_blocked) in [
+            (0, 1, Finding::Unclear, true),
+            (29, 1, Finding::Unclear, true),
+            (31, 1, Finding::Unclear, false),
+            (34, 2, Finding::Unclear, true),
+            (70, 2, Finding::Alone, true),
+            (73, 2, Finding::Unclear, true),
+            (110, 2, Finding::NotAlone, false),
+            (113, 2, Finding::Unclear, true),
+        ] {
+            let lasts = probes.record(NodeId(node), finding, MonoTime(seconds * 1000));
+            assert_eq!(lasts.is_some(), is_blocked, "at {seconds} s");
+        }
     }
 }
