@@ -198,10 +198,10 @@ impl Cursor<'_, '_> {
         // The default of an argument can call a function too.
         let body_text = self.text(self.rest());
         self.parens();
-        let volatile = !self
-            .rest()
-            .iter()
-            .any(|word| word.is("immutable") || word.is("stable"));
+        // The attributes are outside the parentheses of `RETURNS TABLE`, and precede a body in SQL's own syntax.
+        let mut attributes = self.subcursor(self.rest());
+        attributes.until(&["immutable", "stable", "volatile", "begin", "return"]);
+        let volatile = !attributes.at_any(&["immutable", "stable"]);
         // The language is the word after `LANGUAGE`, or SQL by default. `Body` collects the words of the definition,
         // from which the relations that it may access are estimated.
         let language = self.rest().windows(2).find(|pair| pair[0].is("language"));
@@ -251,5 +251,37 @@ impl Cursor<'_, '_> {
 
 /// Returns whether an index key is a column, as opposed to a function call or a parenthesized expression.
 fn is_column_key(key: &[SqlToken<'_>]) -> bool {
-    key.first().is_some_and(SqlToken::is_name) && !key.get(1).is_some_and(|next| next.is("("))
+    key.first().is_some_and(SqlToken::is_name) && !key.get(1).is_some_and(|next| next.is("(") || next.is("."))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::model::StatementKind;
+
+    fn parse(sql: &str) -> StatementKind {
+        crate::parse::script(sql).statements.remove(0).kind
+    }
+
+    #[test]
+    fn only_an_attribute_makes_a_function_stable() {
+        for (definition, expected) in [
+            ("RETURNS int STABLE LANGUAGE sql AS 'SELECT 1'", false),
+            ("RETURNS int AS 'SELECT 1' LANGUAGE sql IMMUTABLE", false),
+            ("RETURNS TABLE (stable bool) LANGUAGE sql AS 'SELECT true'", true),
+            ("RETURNS bool RETURN (SELECT stable FROM t)", true),
+        ] {
+            let kind = parse(&format!("CREATE FUNCTION f() {definition};"));
+            let is_right =
+                matches!(kind, StatementKind::CreateFunction { volatile, .. } if volatile == expected);
+            assert!(is_right, "{definition}");
+        }
+    }
+
+    #[test]
+    fn a_qualified_function_in_an_index_is_no_column() {
+        let StatementKind::CreateIndex { keys, .. } = parse("CREATE INDEX ON t (public.f(a), b);") else {
+            panic!("not an index");
+        };
+        assert_eq!(keys, [None, Some("b".to_owned())]);
+    }
 }
