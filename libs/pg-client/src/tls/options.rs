@@ -254,7 +254,7 @@ fn check_key_permissions(key: &Path) -> Result<(), TlsError> {
         why,
     };
     let metadata = fs::metadata(key).map_err(|error| file_error(error.to_string()))?;
-    let forbidden_bits = if metadata.uid() == 0 { 0o027 } else { 0o077 };
+    let forbidden_bits = if metadata.uid() == 0 { 0o037 } else { 0o077 };
     match metadata.permissions().mode() & forbidden_bits {
         0 => Ok(()),
         _ => Err(file_error(
