@@ -66,7 +66,9 @@ def suite_steps(source):
     for group, shares in GROUPS.items():
         inputs, parts = source.digest(group_inputs(source, group)), PARTS_OF_GROUP.get(group, PARTS)
         for share in range(1, shares + 1):
-            command = f"{RUN_TESTS} --resume --optimized full --group {group} --share {share}/{shares}"
+            # These groups run none of the programs.
+            optimized = "" if group in ("enumerated", "stores") else " --optimized"
+            command = f"{RUN_TESTS} --resume{optimized} full --group {group} --share {share}/{shares}"
             name = f"{group}-{share}" if shares > 1 else group
             yield Step(name, parts, inputs, f"{command} --prepare", command, ALL_PASSED)
 
