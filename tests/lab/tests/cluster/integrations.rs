@@ -180,13 +180,9 @@ fn check_status_page(fixture: &Fixture) -> Result<()> {
     let lists_all_nodes = names.clone().all(|name| page.contains(&name));
     ensure!(
         lists_all_nodes
-            && [
-                " is the primary of epoch ",
-                "<rect x=",
-                "</td><td class=\"good\">survives"
-            ]
-            .iter()
-            .all(|text| page.contains(text)),
+            && [" is the primary of epoch ", "<rect x=", "good\">cluster survives"]
+                .iter()
+                .all(|text| page.contains(text)),
         "{}: {page}\n{}",
         output.status,
         String::from_utf8_lossy(&output.stderr)
