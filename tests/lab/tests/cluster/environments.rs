@@ -218,7 +218,9 @@ async fn a_database_without_a_utf8_name_is_reported_and_the_others_are_processed
         output.code == 1 && output.stderr.contains("not valid UTF-8"),
         "{output:?}"
     );
-    let dumps = json(cluster, &["dump", "list"]).await?.to_string();
+    let dumps = json(cluster, &["dump", "list", "--config", &cluster.config_path("n1")])
+        .await?
+        .to_string();
     ensure!(dumps.contains("-shop-") && dumps.contains("-globals-"), "{dumps}");
 
     let analyze = ["maintenance", "analyze", &tour.uri("postgres")];
