@@ -92,6 +92,7 @@ impl Planner<'_> {
             checks.push(blocker);
             return Ok(PlanReply {
                 checks,
+                bytes: databases.bytes,
                 ..PlanReply::default()
             });
         }

@@ -235,7 +235,7 @@ async fn a_database_without_a_utf8_name_is_reported_and_the_others_are_processed
     let plan = tour.plan_upgrade(&new, "--copy-rows").await;
     let plan = plan.unwrap_or_else(|error| format!("{error:#}"));
     ensure!(
-        plan.contains("closed-databases") && plan.contains("not valid UTF-8"),
+        plan.contains("BLOCK  every database can be copied") && plan.contains("not valid UTF-8"),
         "{plan}"
     );
     Ok(())
