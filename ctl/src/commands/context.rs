@@ -37,60 +37,56 @@ enum Verb {
 }
 
 pub fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
-    let format = globals.output;
     match &args.verb {
-        Verb::Set { endpoints } => {
-            let context = Context {
-                endpoints: parse(endpoints.iter().flat_map(|given| given.split(',')))?,
-                // Store an absolute path, because later commands may run in another directory.
-                secret_file: globals.secret_file.as_deref().map(absolute).transpose()?,
-            };
-            let mut contexts = load_all()?.unwrap_or_default();
-            contexts.put(globals.cluster(), context.clone());
-            let path = store(&contexts)?;
-            match format {
-                Format::Json => output::json(&context),
-                Format::Table => output::line(format!("context saved in \"{}\"", path.display())),
-            }
-        }
-        Verb::Show => {
-            let contexts = load_all()?.unwrap_or_default();
-            let selected = load(globals.cluster())?;
-            let Some(context) = selected.or_else(|| contexts.clusters.values().next().cloned()) else {
-                let message = format!("no context is saved in \"{}\"", path()?.display());
-                let hint = "Run \"pgctl context set HOST:PORT ...\".".to_owned();
-                return Err(Failure::Refused {
-                    id: "no-context".to_owned(),
-                    message,
-                    hint,
-                });
-            };
-            match format {
-                Format::Json => output::json(&context),
-                Format::Table => {
-                    // Print the file's path, the selected context and, without `--cluster`, the named contexts.
-                    let secret = context
-                        .secret_file
-                        .map(|file| format!("secret: {}", file.display()));
-                    let lines = [path()?.display().to_string()].into_iter();
-                    let named_contexts = contexts.clusters.iter().filter(|_| globals.cluster().is_none());
-                    let named_contexts = named_contexts
-                        .map(|(name, context)| format!("--cluster {name}: {}", context.endpoints.join(",")));
-                    let lines: Vec<String> = lines
-                        .chain(
-                            contexts
-                                .get(globals.cluster())
-                                .map(|it| it.endpoints)
-                                .unwrap_or_default(),
-                        )
-                        .chain(secret)
-                        .chain(named_contexts)
-                        .collect();
-                    output::line(lines.join("\n"))
-                }
-            }
+        Verb::Set { endpoints } => set(globals, endpoints),
+        Verb::Show => show(globals),
+    }
+}
+
+fn set(globals: &Globals, endpoints: &[String]) -> Result<(), Failure> {
+    let context = Context {
+        endpoints: parse(endpoints.iter().flat_map(|given| given.split(',')))?,
+        // Store an absolute path, because later commands may run in another directory.
+        secret_file: globals.secret_file.as_deref().map(absolute).transpose()?,
+    };
+    let mut contexts = load_all()?.unwrap_or_default();
+    contexts.put(globals.cluster(), context.clone());
+    let path = store(&contexts)?;
+    match globals.output {
+        Format::Json => output::json(&context),
+        Format::Table => output::line(format!("context saved in \"{}\"", path.display())),
+    }
+}
+
+/// Prints the file's path, the selected context and, without `--cluster`, the named contexts.
+fn show(globals: &Globals) -> Result<(), Failure> {
+    let contexts = load_all()?.unwrap_or_default();
+    let selected = load(globals.cluster())?;
+    let Some(context) = selected.or_else(|| contexts.clusters.values().next().cloned()) else {
+        let message = format!("no context is saved in \"{}\"", path()?.display());
+        let hint = "Run \"pgctl context set HOST:PORT ...\".".to_owned();
+        return Err(Failure::Refused {
+            id: "no-context".to_owned(),
+            message,
+            hint,
+        });
+    };
+    if globals.output == Format::Json {
+        return output::json(&context);
+    }
+    let mut lines = vec![path()?.display().to_string()];
+    if let Some(saved) = contexts.get(globals.cluster()) {
+        lines.extend(saved.endpoints);
+    }
+    if let Some(file) = &context.secret_file {
+        lines.push(format!("secret: {}", file.display()));
+    }
+    if globals.cluster().is_none() {
+        for (name, named) in &contexts.clusters {
+            lines.push(format!("--cluster {name}: {}", named.endpoints.join(",")));
         }
     }
+    output::line(lines.join("\n"))
 }
 
 fn absolute(file: &Path) -> Result<PathBuf, Failure> {

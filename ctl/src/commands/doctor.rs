@@ -47,19 +47,7 @@ pub async fn run(
     globals: &Globals,
     args: &Args,
 ) -> Result<ExitCode, Failure> {
-    let shared = SERVER_CHECKS.map(|(entry, sql)| {
-        match [finding::WAL_SUMMARIZER, finding::AUTOVACUUM_OFF].contains(&entry) {
-            true => server(entry.id, Severity::Danger, sql),
-            false => server(entry.id, Severity::Warning, sql),
-        }
-    });
-    let [wraparound, archiver, connections] = &*LIMITS_SQL;
-    let limits = [
-        server(finding::WRAPAROUND.id, Severity::Danger, wraparound),
-        server(finding::ARCHIVER.id, Severity::Danger, archiver),
-        server(finding::CONNECTIONS.id, Severity::Warning, connections),
-    ];
-    let all_checks = [&limits[..], &shared, CHECKS].concat();
+    let all_checks = all_checks();
     if args.metrics {
         let with_metrics = Inapplicable("with --metrics");
         with_metrics.warn("--threshold", globals.is_typed("threshold"));
@@ -67,21 +55,41 @@ pub async fn run(
         return checks::metrics(globals, "pgctl_doctor_findings", &args.common, &all_checks).await;
     }
     let status = cluster::status(ctx, globals, &args.common).await?;
-    let findings = cluster::findings(status.as_ref());
+    let findings = cluster::findings(&status);
     let code = checks::run(globals, &args.common, &all_checks, findings).await?;
     if globals.output == Format::Table
         && !args.common.has_connection_string()
-        && let Some(Ok(status)) = &status
+        && let cluster::ClusterStatus::Known(status) = &status
     {
         output::line(cluster::timing_advice(&status.members))?;
     }
     Ok(code)
 }
 
-/// The checks that have the agents' thresholds. Like PostgreSQL, the first one ignores invalid databases.
-static LIMITS_SQL: LazyLock<[String; 3]> = LazyLock::new(|| {
-    let delay = FAILING_ARCHIVER_DELAY.as_secs();
-    [format!(
+fn all_checks() -> Vec<Check> {
+    // These use the same thresholds as the agents.
+    let mut all = vec![
+        server(finding::WRAPAROUND.id, Severity::Danger, &WRAPAROUND_SQL),
+        server(finding::ARCHIVER.id, Severity::Danger, &ARCHIVER_SQL),
+        server(finding::CONNECTIONS.id, Severity::Warning, &CONNECTIONS_SQL),
+    ];
+    // These queries are shared with the agents.
+    for (entry, sql) in SERVER_CHECKS {
+        let is_danger = [finding::WAL_SUMMARIZER, finding::AUTOVACUUM_OFF].contains(&entry);
+        let severity = if is_danger {
+            Severity::Danger
+        } else {
+            Severity::Warning
+        };
+        all.push(server(entry.id, severity, sql));
+    }
+    all.extend_from_slice(CHECKS);
+    all
+}
+
+/// Like PostgreSQL, this check ignores invalid databases.
+static WRAPAROUND_SQL: LazyLock<String> = LazyLock::new(|| {
+    format!(
         r#"SELECT format('%I has rows that were last frozen %s million transactions ago; at 2100 million, wraparound protection stops writes', datname,
                        greatest(age(datfrozenxid), mxid_age(datminmxid)) / 1000000) AS subject,
                 CASE WHEN datallowconn THEN format('Resolve any old-transaction, prepared and slot-xmin findings, then run "VACUUM (FREEZE)" in database %I.', datname)
@@ -90,19 +98,28 @@ static LIMITS_SQL: LazyLock<[String; 3]> = LazyLock::new(|| {
          WHERE {VALID_DATABASE}
            AND greatest(age(datfrozenxid), mxid_age(datminmxid))
                > greatest({WARNING_AGE}, current_setting('autovacuum_freeze_max_age')::bigint + {AUTOVACUUM_MARGIN})"#
-    ), format!(
+    )
+});
+
+static ARCHIVER_SQL: LazyLock<String> = LazyLock::new(|| {
+    let delay = FAILING_ARCHIVER_DELAY.as_secs();
+    format!(
         "SELECT format('archiving of WAL file %s failed at %s', last_failed_wal, date_trunc('second', last_failed_time)) AS subject,
                 'Fix the error that the server log or pgctl wal status shows.' AS hint
          FROM pg_stat_archiver
          WHERE last_failed_time > coalesce(last_archived_time, '-infinity')
            AND EXISTS (SELECT FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready' AND modification < now() - interval '{delay} s')"
-    ), format!(
+    )
+});
+
+static CONNECTIONS_SQL: LazyLock<String> = LazyLock::new(|| {
+    format!(
         "SELECT format('%s of %s connections are in use', used, allowed) AS subject, 'Terminate idle sessions, use a connection pooler, or increase max_connections.' AS hint
          FROM (SELECT count(*) AS used, current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
                       - coalesce(current_setting('reserved_connections', true)::int, 0) AS allowed
                FROM pg_stat_activity WHERE backend_type = 'client backend') AS clients
          WHERE used * 100 > allowed * {MAX_CONNECTIONS_PERCENT}"
-    )]
+    )
 });
 
 /// The other checks. Each query returns one row per finding.

@@ -11,6 +11,20 @@ use crate::screen::Screen;
 use crate::wall_time::{format_duration, utc};
 use proto::control::{EpochRecord, StonithProof};
 
+const HEADINGS: [&str; 9] = [
+    "EPOCH",
+    "PRIMARY",
+    "CAUSE",
+    "GRANTED",
+    "WRITABLE AFTER",
+    "TL",
+    "LSN",
+    "POSSIBLE LOSS",
+    "REASON",
+];
+/// The number of columns that a narrow screen keeps: those before `TL`.
+const NARROW_COLUMNS: usize = 5;
+
 /// Show the history of failovers and switchovers, with cause, time until writable, timeline and LSN
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -67,17 +81,6 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
 
 /// Formats one row for each epoch. If that is too wide, the columns from `TL` on move below their row.
 fn table(screen: Screen, records: &[EpochRecord]) -> Vec<String> {
-    const HEADINGS: [&str; 9] = [
-        "EPOCH",
-        "PRIMARY",
-        "CAUSE",
-        "GRANTED",
-        "WRITABLE AFTER",
-        "TL",
-        "LSN",
-        "POSSIBLE LOSS",
-        "REASON",
-    ];
     let rows: Vec<[String; 9]> = records.iter().map(row).collect();
     let columns =
         |count| output::format_table(&HEADINGS[..count], rows.iter().map(|row| row[..count].to_vec()));
@@ -85,22 +88,25 @@ fn table(screen: Screen, records: &[EpochRecord]) -> Vec<String> {
     if screen.fits(&wide) {
         return wide.lines().map(str::to_owned).collect();
     }
-    let narrow = columns(5);
-    let mut narrow = narrow.lines().map(|line| screen.paragraph(line));
-    let mut lines = narrow.next().unwrap_or_default();
-    for (first, [.., timeline, lsn, loss, reason]) in narrow.zip(&rows) {
-        let loss = if loss == "-" {
-            String::new()
-        } else {
-            format!("possible loss: {loss}; ")
-        };
-        lines.extend(first);
-        lines.extend(screen.labeled(
-            "       ",
-            &format!("{loss}timeline {timeline}, LSN {lsn}; {reason}"),
-        ));
+    let narrow = columns(NARROW_COLUMNS);
+    let mut narrow_lines = narrow.lines().map(|line| screen.paragraph(line));
+    // The first line has the headings.
+    let mut lines = narrow_lines.next().unwrap_or_default();
+    for (row_lines, row) in narrow_lines.zip(&rows) {
+        lines.extend(row_lines);
+        lines.extend(screen.labeled("       ", &describe_moved_columns(row)));
     }
     lines
+}
+
+/// Describes the columns of `row` that a narrow screen shows below it.
+fn describe_moved_columns(row: &[String; 9]) -> String {
+    let [.., timeline, lsn, loss, reason] = row;
+    let text = format!("timeline {timeline}, LSN {lsn}; {reason}");
+    match loss.as_str() {
+        "-" => text,
+        loss => format!("possible loss: {loss}; {text}"),
+    }
 }
 
 /// Describes how a failed primary's machine was powered off (STONITH).

@@ -128,23 +128,8 @@ pub(super) fn summary(cluster: &Cluster, reference: &str) -> String {
     } else {
         format!("primary {} (epoch {})", cluster.holder, cluster.epoch)
     };
-    let writable = match safety::availability(cluster) {
-        _ if cluster.writable => "writable",
-        _ if safety::primary_is_open(cluster) => "NOT WRITABLE: the primary is read-only",
-        Availability::Unknown => &format!("UNKNOWN whether it accepts writes{reference}"),
-        _ => "NOT WRITABLE: see `pgctl explain`",
-    };
-    let sync = cluster.sync.clone().unwrap_or_default();
-    let sync = match (sync.required, sync.members.is_empty()) {
-        _ if SyncMode::from_name(&sync.mode) == Some(SyncMode::Async) => {
-            "asynchronous replication".to_owned()
-        }
-        (0, _) => "NO SYNCHRONOUS STANDBY, no automatic failover".to_owned(),
-        (required, _) => format!(
-            "synchronous standbys: ANY {required} ({})",
-            sync.members.join(", ")
-        ),
-    };
+    let writable = describe_writability(cluster, reference);
+    let sync = describe_replication(cluster);
     let paused = cluster
         .pause
         .as_ref()
@@ -153,19 +138,47 @@ pub(super) fn summary(cluster: &Cluster, reference: &str) -> String {
     format!("{}: {holder}, {writable}, {sync}{paused}{verdict}", cluster.name)
 }
 
+fn describe_writability(cluster: &Cluster, reference: &str) -> String {
+    if cluster.writable {
+        "writable".to_owned()
+    } else if safety::primary_is_open(cluster) {
+        "NOT WRITABLE: the primary is read-only".to_owned()
+    } else if safety::availability(cluster) == Availability::Unknown {
+        format!("UNKNOWN whether it accepts writes{reference}")
+    } else {
+        "NOT WRITABLE: see `pgctl explain`".to_owned()
+    }
+}
+
+fn describe_replication(cluster: &Cluster) -> String {
+    let sync = cluster.sync.clone().unwrap_or_default();
+    if SyncMode::from_name(&sync.mode) == Some(SyncMode::Async) {
+        "asynchronous replication".to_owned()
+    } else if sync.required == 0 {
+        "NO SYNCHRONOUS STANDBY, no automatic failover".to_owned()
+    } else {
+        format!(
+            "synchronous standbys: ANY {} ({})",
+            sync.required,
+            sync.members.join(", ")
+        )
+    }
+}
+
 /// Returns the role to display. A node that has stopped reporting keeps its last reported `role`, so a former primary
 /// has another label.
 pub(super) fn role(member: &Member) -> &str {
-    match (member.role_label.as_str(), member.role.as_str()) {
-        // Older agents send no label.
-        ("", _)
-            if member.role() == Some(MemberRole::Primary)
-                && member.state() == Some(MemberState::Silent)
-                && !member.holder =>
-        {
-            "was primary"
-        }
-        ("", role) | (role, _) => role,
+    if !member.role_label.is_empty() {
+        return &member.role_label;
+    }
+    // Older agents send no label.
+    let is_former_primary = member.role() == Some(MemberRole::Primary)
+        && member.state() == Some(MemberState::Silent)
+        && !member.holder;
+    if is_former_primary {
+        "was primary"
+    } else {
+        &member.role
     }
 }
 

@@ -164,46 +164,61 @@ fn data_directory(config: &Path) -> Result<Option<PathBuf>, Failure> {
     Ok(postgres.data_dir)
 }
 
+fn server_log_error(error: io::Error) -> Failure {
+    Failure::local(format!("could not read the server's log: {error}"))
+}
+
+fn print_server_line(line: &str) -> Result<(), Failure> {
+    output::one_line(format!("server | {line}"))
+}
+
+fn newest_server_log(data_dir: &Path) -> Option<PathBuf> {
+    os_account::server_log::newest(data_dir, |_format| true)
+}
+
 async fn print_server_log(data_dir: &Path, args: &Args) -> Result<(), Failure> {
-    let failed = |error: io::Error| Failure::local(format!("could not read the server's log: {error}"));
-    let print = |line: &str| output::one_line(format!("server | {line}"));
-    let newest_log = || os_account::server_log::newest(data_dir, |_| true);
-    let path =
-        newest_log().ok_or_else(|| Failure::local("the server has no log file yet, or it requires sudo"))?;
-    let mut file = os_account::open(&path).map_err(failed)?;
+    let path = newest_server_log(data_dir)
+        .ok_or_else(|| Failure::local("the server has no log file yet, or it requires sudo"))?;
     // The recent lines and the following ones come from one descriptor, so that none is missed between them.
-    let size = file.metadata().map_err(failed)?.len();
-    let start = size.saturating_sub(limits::FILE_BYTES as u64);
-    file.seek(SeekFrom::Start(start)).map_err(failed)?;
-    let mut recent = Vec::new();
-    file.by_ref()
-        .take(size - start)
-        .read_to_end(&mut recent)
-        .map_err(failed)?;
-    let recent = String::from_utf8_lossy(&recent);
-    // A read that begins inside the file can begin inside a line.
-    let lines: Vec<&str> = recent.lines().skip(usize::from(start > 0)).collect();
-    lines[lines.len().saturating_sub(args.lines)..]
-        .iter()
-        .copied()
-        .try_for_each(print)?;
-    if !args.follow {
-        return Ok(());
+    let mut file = os_account::open(&path).map_err(server_log_error)?;
+    for line in last_lines(&mut file, args.lines).map_err(server_log_error)? {
+        print_server_line(&line)?;
     }
-    // Poll for new complete lines, and switch files when the log is rotated.
+    if args.follow {
+        follow_server_log(data_dir, file).await?;
+    }
+    Ok(())
+}
+
+/// Returns up to `count` lines from the end of `file`, and leaves its position after them.
+fn last_lines(file: &mut File, count: usize) -> io::Result<Vec<String>> {
+    let size = file.metadata()?.len();
+    let start = size.saturating_sub(limits::FILE_BYTES as u64);
+    file.seek(SeekFrom::Start(start))?;
+    let mut tail = Vec::new();
+    Read::take(file, size - start).read_to_end(&mut tail)?;
+    let tail = String::from_utf8_lossy(&tail);
+    // A read that begins inside the file can begin inside a line.
+    let lines: Vec<&str> = tail.lines().skip(usize::from(start > 0)).collect();
+    let skipped = lines.len().saturating_sub(count);
+    Ok(lines.into_iter().skip(skipped).map(str::to_owned).collect())
+}
+
+/// Polls `file` for new complete lines, and switches files when the log is rotated.
+async fn follow_server_log(data_dir: &Path, mut file: File) -> Result<(), Failure> {
     let inode = |file: &File| file.metadata().map(|metadata| metadata.ino()).ok();
     let mut unprinted = Vec::new();
     loop {
         tokio::time::sleep(POLL).await;
-        file.read_to_end(&mut unprinted).map_err(failed)?;
+        file.read_to_end(&mut unprinted).map_err(server_log_error)?;
         let complete = unprinted
             .iter()
             .rposition(|byte| *byte == b'\n')
             .map_or(0, |last| last + 1);
         String::from_utf8_lossy(unprinted.drain(..complete).as_slice())
             .lines()
-            .try_for_each(print)?;
-        if let Some(newest) = newest_log().and_then(|path| os_account::open(path).ok())
+            .try_for_each(print_server_line)?;
+        if let Some(newest) = newest_server_log(data_dir).and_then(|path| os_account::open(path).ok())
             && inode(&newest) != inode(&file)
         {
             file = newest;

@@ -35,63 +35,73 @@ async fn other_clusters_port(local: &LocalServer) -> Result<Option<u16>, Failure
     Ok(login.err().as_ref().and_then(crate::server::port_with_clients))
 }
 
-pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
-    let mut psql = Command::new("psql");
-    let user_specified = args.wanted.user.is_some()
-        || args
+impl Args {
+    /// Returns whether the options select a user, a type of server or TLS, which rules out the local superuser session.
+    fn selects_connection(&self) -> bool {
+        let passes_user = self
             .arguments
             .iter()
             .any(|it| it.starts_with("-U") || it.starts_with("--user"));
-    // With sudo on a data node and no options that select a user, role or TLS, connect to the local server as the
-    // superuser, under the server's account. Otherwise use the cluster's connection string.
-    match LocalServer::for_root()
-        .filter(|_| !user_specified && args.wanted.tls.is_none() && args.wanted.is_primary())
-    {
-        None => {
-            psql.arg(dsn::connection_string(ctx, &args.wanted).await?);
-            if Uid::effective().is_root() {
-                // The user who ran sudo has the password file and the scripts.
-                let caller = std::env::var("SUDO_USER").ok().filter(|name| name != "root");
-                let account = crate::pg_tools::client_account(caller.as_deref())?;
-                psql.env("HOME", account.dir)
-                    .uid(account.uid.as_raw())
-                    .gid(account.gid.as_raw());
-            }
-        }
-        Some(local) => {
-            let cluster = ctx.session.cluster().await?;
-            if cluster.name != local.cluster
-                || !cluster.members.iter().any(|member| member.name == local.node)
-            {
-                return Err(Failure::usage(
-                    "this machine is not a node of that cluster; specify a role with --user",
-                ));
-            }
-            let port = match cluster.clients_refused.is_empty() {
-                true => None,
-                false => other_clusters_port(&local).await?,
-            };
-            // `holder` is the name of the primary (the lease holder).
-            if cluster.holder != local.node {
-                let primary = output::text_or_dash(&cluster.holder);
-                eprintln!("pgctl: connecting to the standby on this node; the primary is \"{primary}\"");
-            }
-            let database = args
-                .wanted
-                .dbname
-                .clone()
-                .or_else(|| std::env::var("PGDATABASE").ok());
-            psql.envs([
-                ("PGHOST", local.socket_dir),
-                ("PGPORT", port.unwrap_or(local.port).to_string()),
-                ("PGUSER", local.superuser),
-            ])
-            .env("PGDATABASE", database.as_deref().unwrap_or("postgres"))
-            .env("HOME", local.account.dir)
-            .uid(local.account.uid.as_raw())
-            .gid(local.account.gid.as_raw());
-        }
+        passes_user || self.wanted.user.is_some() || self.wanted.tls.is_some() || !self.wanted.is_primary()
     }
+}
+
+/// Returns a psql command that uses the cluster's connection string.
+async fn cluster_psql(ctx: &CommandContext, args: &Args) -> Result<Command, Failure> {
+    let mut psql = Command::new("psql");
+    psql.arg(dsn::connection_string(ctx, &args.wanted).await?);
+    if Uid::effective().is_root() {
+        // The user who ran sudo has the password file and the scripts.
+        let caller = std::env::var("SUDO_USER").ok().filter(|name| name != "root");
+        let account = crate::pg_tools::client_account(caller.as_deref())?;
+        psql.env("HOME", account.dir)
+            .uid(account.uid.as_raw())
+            .gid(account.gid.as_raw());
+    }
+    Ok(psql)
+}
+
+/// Returns a psql command that connects to this node's server as the superuser, under the server's account.
+async fn local_psql(ctx: &CommandContext, args: &Args, local: LocalServer) -> Result<Command, Failure> {
+    let cluster = ctx.session.cluster().await?;
+    if cluster.name != local.cluster || !cluster.members.iter().any(|member| member.name == local.node) {
+        return Err(Failure::usage(
+            "this machine is not a node of that cluster; specify a role with --user",
+        ));
+    }
+    let port = match cluster.clients_refused.is_empty() {
+        true => None,
+        false => other_clusters_port(&local).await?,
+    };
+    // `holder` is the name of the primary (the lease holder).
+    if cluster.holder != local.node {
+        let primary = output::text_or_dash(&cluster.holder);
+        eprintln!("pgctl: connecting to the standby on this node; the primary is \"{primary}\"");
+    }
+    let database = args
+        .wanted
+        .dbname
+        .clone()
+        .or_else(|| std::env::var("PGDATABASE").ok());
+    let mut psql = Command::new("psql");
+    psql.envs([
+        ("PGHOST", local.socket_dir),
+        ("PGPORT", port.unwrap_or(local.port).to_string()),
+        ("PGUSER", local.superuser),
+    ])
+    .env("PGDATABASE", database.as_deref().unwrap_or("postgres"))
+    .env("HOME", local.account.dir)
+    .uid(local.account.uid.as_raw())
+    .gid(local.account.gid.as_raw());
+    Ok(psql)
+}
+
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+    // `for_root` finds a server only with sudo on a data node.
+    let mut psql = match LocalServer::for_root() {
+        Some(local) if !args.selects_connection() => local_psql(ctx, args, local).await?,
+        _ => cluster_psql(ctx, args).await?,
+    };
     let error = psql.args(&args.arguments).exec();
     // `exec` returns only if psql could not be started.
     Err(Failure::Refused {

@@ -106,15 +106,21 @@ async fn add_nodes(bundle: &mut Bundle, session: &Session, cluster: Option<&Clus
     let others = member_at.keys().map(|peer| (*peer).to_owned());
     endpoints.extend(others.filter(|peer| !session.endpoints().contains(peer)));
 
-    let (mut added, mut failures) = (BTreeSet::new(), BTreeMap::new());
+    let mut added: BTreeSet<String> = BTreeSet::new();
+    // By node name, or by address if the name is unknown.
+    let mut failures: BTreeMap<&str, Failure> = BTreeMap::new();
     for endpoint in &endpoints {
-        let expected = member_at.get(endpoint.as_str());
-        if expected.is_some_and(|name| added.contains(*name)) {
+        let member_name = member_at.get(endpoint.as_str()).copied();
+        if member_name.is_some_and(|name| added.contains(name)) {
             continue;
         }
         match Box::pin(add_node(bundle, &session.only(endpoint), &added)).await {
-            Ok(name) => drop(added.insert(name)),
-            Err(failure) => drop(failures.insert(*expected.unwrap_or(&endpoint.as_str()), failure)),
+            Ok(name) => {
+                added.insert(name);
+            }
+            Err(failure) => {
+                failures.insert(member_name.unwrap_or(endpoint.as_str()), failure);
+            }
         }
     }
     for (node, failure) in failures.iter().filter(|(node, _)| !added.contains(**node)) {
@@ -131,10 +137,10 @@ async fn add_node(bundle: &mut Bundle, agent: &Session, added: &BTreeSet<String>
     };
     // An older agent has no diagnostics, and an agent that has not joined yet has no cluster state.
     let (diagnostics, view) = tokio::join!(agent.call_with_channel(Intent::Read, request), agent.cluster());
-    let (name, view) = match (&diagnostics, view) {
-        (Ok(diagnostics), view) => (diagnostics.node.clone(), view),
-        (Err(_), Ok(view)) => (view.answered_by.clone(), Ok(view)),
-        (Err(_), Err(failure)) => return Err(failure),
+    let name = match (&diagnostics, &view) {
+        (Ok(diagnostics), _) => diagnostics.node.clone(),
+        (Err(_), Ok(view)) => view.answered_by.clone(),
+        (Err(_), Err(failure)) => return Err(failure.clone()),
     };
     if added.contains(&name) {
         return Ok(name);
@@ -150,21 +156,26 @@ async fn add_node(bundle: &mut Bundle, agent: &Session, added: &BTreeSet<String>
     let has_state = view.is_ok();
     bundle.add_json(&path("cluster.json"), view);
     if has_state {
-        let explain = async |mut client: Client| client.explain(ExplainRequest {}).await;
-        bundle.add_json(&path("explain.json"), agent.call(Intent::Read, explain).await);
-        let request = GetAuditRequest {
-            since_unix_ms: 0,
-            most: AUDIT_RECORDS,
-        };
-        let audit = async |mut client: Client| client.get_audit(request).await;
-        bundle.add_json(&path("audit.json"), agent.call(Intent::Read, audit).await);
-        let archive = async |channel| ArchiveClient::new(channel).status(StatusRequest {}).await;
-        match agent.call_with_channel(Intent::Read, archive).await {
-            Err(Failure::Refused { id, .. }) if id == "no-repository" => {}
-            status => bundle.add_json(&path("archive.json"), status),
-        }
+        add_member_state(bundle, agent, path).await;
     }
     Ok(name)
+}
+
+/// Adds what only an agent that has joined the cluster can report. `path` returns a file's path in the bundle.
+async fn add_member_state(bundle: &mut Bundle, agent: &Session, path: impl Fn(&str) -> String) {
+    let explain = async |mut client: Client| client.explain(ExplainRequest {}).await;
+    bundle.add_json(&path("explain.json"), agent.call(Intent::Read, explain).await);
+    let request = GetAuditRequest {
+        since_unix_ms: 0,
+        most: AUDIT_RECORDS,
+    };
+    let audit = async |mut client: Client| client.get_audit(request).await;
+    bundle.add_json(&path("audit.json"), agent.call(Intent::Read, audit).await);
+    let archive = async |channel| ArchiveClient::new(channel).status(StatusRequest {}).await;
+    match agent.call_with_channel(Intent::Read, archive).await {
+        Err(Failure::Refused { id, .. }) if id == "no-repository" => {}
+        status => bundle.add_json(&path("archive.json"), status),
+    }
 }
 
 fn add_diagnostics(bundle: &mut Bundle, node: NodeDiagnostics, path: impl Fn(&str) -> String) {

@@ -195,18 +195,10 @@ pub async fn init(globals: &Globals, mut args: InitArgs) -> Result<(), Failure> 
     args.options
         .reuse_node_that_has_left(args.rebuild.from_repository.is_none())?;
     let args = &args;
-    let Options { node, config, .. } = &args.options;
+    let node = &args.options.node;
     check_init_options(globals, args)?;
-    let (mut file, rebuilt) = if let Some(location) = &args.rebuild.from_repository {
-        let (file, rebuilt) = Box::pin(rebuild::run(globals.output, args, location)).await?;
-        (file, Some(rebuilt))
-    } else if let Some(file) = NodeFile::existing(config, node, args.cluster_name.as_deref())? {
-        args.checklist.require_in(&file)?;
-        (file, None)
-    } else {
-        (configure_first_node(args).await?, None)
-    };
-    // This also holds when the command is repeated after a failure.
+    let (mut file, rebuilt) = Box::pin(prepare_node(globals.output, args)).await?;
+    // The cluster also counts as new when the command is repeated after a failure.
     let is_new_with_repository =
         rebuilt.is_none() && node.repository.is_some() && file.could_bootstrap_alone()?;
     let has_data = file.system_id().is_some();
@@ -232,11 +224,7 @@ pub async fn init(globals: &Globals, mut args: InitArgs) -> Result<(), Failure> 
             backups::print_missing_backup(has_data);
         }
     }
-    let command = format!(
-        "pgctl join {} --token {}",
-        file.peer()?,
-        token::issue(&session, &file.secret_file(), args.token_uses).await?
-    );
+    let command = join_command(&session, &file, args.token_uses).await?;
     if file.could_bootstrap_alone()? {
         eprintln!(
             "Once the cluster exists, repeat this command or set cluster.join_only. Otherwise this node would create a \
@@ -244,6 +232,28 @@ pub async fn init(globals: &Globals, mut args: InitArgs) -> Result<(), Failure> 
         );
     }
     print_result(globals.output, &file, rebuilt.as_ref(), is_started, &command)
+}
+
+/// Rebuilds the node from a repository, reuses its existing configuration, or configures it as a new node. Returns its
+/// `node.toml`, and the result of the rebuild if there was one.
+async fn prepare_node(format: Format, args: &InitArgs) -> Result<(NodeFile, Option<Rebuilt>), Failure> {
+    let Options { node, config, .. } = &args.options;
+    if let Some(location) = &args.rebuild.from_repository {
+        let (file, rebuilt) = Box::pin(rebuild::run(format, args, location)).await?;
+        Ok((file, Some(rebuilt)))
+    } else if let Some(file) = NodeFile::existing(config, node, args.cluster_name.as_deref())? {
+        args.checklist.require_in(&file)?;
+        Ok((file, None))
+    } else {
+        Ok((configure_first_node(args).await?, None))
+    }
+}
+
+/// Issues a join token, and returns the command with which another machine joins the cluster.
+async fn join_command(session: &Session, file: &NodeFile, token_uses: Option<u8>) -> Result<String, Failure> {
+    let peer = file.peer()?;
+    let token = token::issue(session, &file.secret_file(), token_uses).await?;
+    Ok(format!("pgctl join {peer} --token {token}"))
 }
 
 /// Waits until the new cluster accepts writes, or lacks only a standby for that.

@@ -65,7 +65,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         .change("start", "the server as a primary that waits for no standby");
     let question = "No other node may have become the primary since. Continue?";
     preflight.pass(globals.output, args.consent, question, Unattended::Refuse)?;
-    service::stop(&args.config, false)?;
+    service::stop(&args.config)?;
     service::start_standalone(&args.config)?;
     match globals.output {
         Format::Json => output::json(&serde_json::json!({ "node": node.name, "epoch": last.epoch })),

@@ -14,6 +14,7 @@
 //! With both, the cutover leads to phase `switched`, in which the new cluster serves clients, and `finish` leads to
 //! `finished`.
 
+mod comparison;
 mod execution;
 mod plan;
 mod preflight;
@@ -30,7 +31,7 @@ use agent_core::cluster::{UpgradePhase, UpgradeRequest};
 use execution::Goal;
 use preflight::Step;
 use proto::upgrade::upgrade_client::UpgradeClient;
-use proto::upgrade::{CompareRequest, DirectRequest, StartRequest, Status, StatusRequest, UpgradeState};
+use proto::upgrade::{DirectRequest, StartRequest, Status, StatusRequest, UpgradeState};
 use reports::{print_cutover_result, print_finished, show};
 use std::time::Duration;
 use tonic::Response;
@@ -202,7 +203,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         Command::Rollback(args) => roll_back(globals, &session, args).await,
         Command::Pause => send_command(globals, UpgradeRequest::Pause).await,
         Command::Resume => send_command(globals, UpgradeRequest::Resume).await,
-        Command::Compare => compare(globals).await,
+        Command::Compare => comparison::run(globals).await,
         Command::Abort(args) => abort(globals, &session, args.consent).await,
         Command::Finish(args) => finish(globals, &session, args).await,
     }
@@ -375,55 +376,6 @@ async fn send_command(globals: &Globals, command: UpgradeRequest) -> Result<(), 
     let rpc = async |mut client: Client| client.direct(request.clone()).await;
     let status = call_upgrade(&globals.session()?, Intent::Write, rpc).await?;
     show(globals.output, &status)
-}
-
-/// Compares the tables of the old and the new cluster, and prints each result as it arrives. Each request continues
-/// after the last table of the previous reply, until a reply names no table.
-async fn compare(globals: &Globals) -> Result<(), Failure> {
-    let session = globals.session()?.with_min_timeout(crate::session::NO_TIMEOUT);
-    let mut request = CompareRequest {
-        batch: true,
-        ..CompareRequest::default()
-    };
-    let (mut results, mut differing_tables) = (Vec::new(), 0);
-    loop {
-        let rpc = async |mut client: Client| client.compare(request.clone()).await;
-        let reply = call_upgrade(&session, Intent::Read, rpc).await?;
-        if reply.table.is_empty() {
-            break;
-        }
-        // A reply describes one table in its own fields and further ones in `more`. Each table is compared in 256
-        // parts.
-        let more = reply.more.into_iter().map(|it| (it.table, it.rows, it.differing));
-        for (table, rows, differing_parts) in
-            std::iter::once((reply.table, reply.rows, reply.differing)).chain(more)
-        {
-            differing_tables += usize::from(differing_parts > 0);
-            let verdict = match differing_parts {
-                0 => "equal".to_owned(),
-                differing_parts => format!("DIFFERS in {differing_parts} of 256 parts"),
-            };
-            if globals.output == Format::Table {
-                output::line(format!("{}: {table}, {rows} rows: {verdict}", reply.database))?;
-            }
-            results.push(serde_json::json!({ "database": reply.database, "table": table, "rows": rows, "differing": differing_parts }));
-            request.after_table = table;
-        }
-        request.after_database = reply.database;
-    }
-    if globals.output == Format::Json {
-        output::json(&results)?;
-    }
-    match differing_tables {
-        0 => Ok(()),
-        _ => Err(Failure::Refused {
-            id: "sides-differ".to_owned(),
-            message: format!("{differing_tables} of {} tables differ", results.len()),
-            hint:
-                "Check whether a client wrote to the subscribing cluster. Run `pgctl upgrade abort` and start again."
-                    .to_owned(),
-        }),
-    }
 }
 
 /// Polls until the write downtime is known. It is measured when the target cluster accepts clients, shortly after the

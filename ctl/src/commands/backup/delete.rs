@@ -10,8 +10,10 @@ use crate::output::{self, Format, bytes};
 use crate::preflight::{Consent, Preflight, Unattended};
 use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
 use crate::request_error::RequestError;
+use crate::session::Session;
 use crate::wall_time::now_ms;
 use agent_core::cluster::{JobKind, MemberKind};
+use proto::control::Cluster;
 use repository::{DeletionPlan, Obstacle, RunningWork, delete_backup, foreign_owner, plan_deletion};
 use serde::Serialize;
 
@@ -198,22 +200,31 @@ async fn running_work(globals: &Globals, repositories: &[OpenedRepository]) -> R
     let Ok(cluster) = session.cluster().await else {
         return Ok(RunningWork::default());
     };
+    if !owns_all(&cluster, repositories).await? {
+        return Ok(RunningWork::default());
+    }
+    if !cluster.restore.is_empty() {
+        return Err(busy("restore-under-way", "an in-place restore"));
+    }
+    let mut running = scheduled_work(globals).await?;
+    add_manual_work(&mut running, &session, &cluster).await?;
+    Ok(running)
+}
+
+/// Returns whether the selected archive in each repository belongs to `cluster`.
+async fn owns_all(cluster: &Cluster, repositories: &[OpenedRepository]) -> Result<bool, Failure> {
     for opened in repositories {
         let (key, ids) = (&opened.incarnation_key, std::slice::from_ref(&cluster.cluster_id));
         let other_owner = foreign_owner(&opened.repository, key, ids).await;
         if key.cluster() != cluster.name || other_owner.map_err(repository_failure)?.is_some() {
-            return Ok(RunningWork::default());
+            return Ok(false);
         }
     }
-    let busy = |id: &str, work: String| Failure::Refused {
-        id: id.to_owned(),
-        message: format!("cannot delete a backup during {work}"),
-        hint: "Repeat the command afterward.".to_owned(),
-    };
-    if !cluster.restore.is_empty() {
-        return Err(busy("restore-under-way", "an in-place restore".to_owned()));
-    }
-    let drill = |node: &str| busy("drill-under-way", format!("the restore drill on node \"{node}\""));
+    Ok(true)
+}
+
+/// Returns the running scheduled backups. Fails during a scheduled drill.
+async fn scheduled_work(globals: &Globals) -> Result<RunningWork, Failure> {
     let schedule = schedule::fetch_schedule(globals).await;
     let mut running = RunningWork {
         backups: Vec::new(),
@@ -222,18 +233,26 @@ async fn running_work(globals: &Globals, repositories: &[OpenedRepository]) -> R
     for work in schedule.into_iter().flat_map(|reply| reply.work) {
         match (JobKind::from_name(&work.kind), work.running) {
             (Some(JobKind::Backup), Some(job)) => running.backups.push(job.id),
-            (Some(JobKind::Drill), Some(job)) => return Err(drill(&job.node)),
+            (Some(JobKind::Drill), Some(job)) => return Err(drill_in_progress(&job.node)),
             _ => {}
         }
     }
-    // Only its own agent knows of a manual backup or drill.
+    Ok(running)
+}
+
+/// Asks each node for a manual backup, of which only its own agent knows. Fails during a manual drill.
+async fn add_manual_work(
+    running: &mut RunningWork,
+    session: &Session,
+    cluster: &Cluster,
+) -> Result<(), Failure> {
     for member in cluster
         .members
         .iter()
         .filter(|member| member.kind() != Some(MemberKind::Witness))
     {
-        match fetch_archive_status(&session, &member.peer).await {
-            Ok(status) if status.running_drill == Some(true) => return Err(drill(&member.name)),
+        match fetch_archive_status(session, &member.peer).await {
+            Ok(status) if status.running_drill == Some(true) => return Err(drill_in_progress(&member.name)),
             Ok(status) if status.running_backup.is_empty() => {}
             Ok(status) => running.backups.push(status.running_backup),
             // The node has no repository.
@@ -241,5 +260,20 @@ async fn running_work(globals: &Globals, repositories: &[OpenedRepository]) -> R
             Err(_) => running.is_complete = false,
         }
     }
-    Ok(running)
+    Ok(())
+}
+
+fn drill_in_progress(node: &str) -> Failure {
+    busy(
+        "drill-under-way",
+        &format!("the restore drill on node \"{node}\""),
+    )
+}
+
+fn busy(id: &str, work: &str) -> Failure {
+    Failure::Refused {
+        id: id.to_owned(),
+        message: format!("cannot delete a backup during {work}"),
+        hint: "Repeat the command afterward.".to_owned(),
+    }
 }

@@ -38,63 +38,98 @@ fn describe(it: &EffectiveSetting) -> String {
     text
 }
 
+/// The value that a PostgreSQL parameter has on each data node. Empty for pgctl's own settings.
+#[derive(Default)]
+struct NodeValues {
+    /// The JSON output, by node name. The value is null if the node did not report it.
+    by_node: serde_json::Map<String, serde_json::Value>,
+    /// One line of text for each node.
+    descriptions: Vec<String>,
+    of_primary: Option<EffectiveSetting>,
+}
+
+impl NodeValues {
+    async fn fetch(ctx: &CommandContext, parameter: &str) -> Result<NodeValues, Failure> {
+        let members = ctx.session.cluster().await?.members;
+        let mut values = NodeValues::default();
+        for member in members.iter().filter(|it| it.kind() == Some(MemberKind::Data)) {
+            values.add(member, effective(ctx, member, parameter).await);
+        }
+        Ok(values)
+    }
+
+    fn add(&mut self, member: &Member, reply: Result<EffectiveSetting, Failure>) {
+        let text = match &reply {
+            Ok(setting) => describe(setting),
+            Err(failure) => format!("unknown: {}", failure.message()),
+        };
+        self.descriptions.push(format!("{}: {text}", member.name));
+        let setting = reply.ok();
+        self.by_node
+            .insert(member.name.clone(), serde_json::json!(setting));
+        // `holder` marks the primary.
+        if member.holder && self.of_primary.is_none() {
+            self.of_primary = setting;
+        }
+    }
+
+    /// Returns the primary's value of `key`, if it is to be printed instead of the cluster's.
+    fn primary_override(&self, key: &str) -> Option<&str> {
+        // The list of entries can be edited and stored again, so it never includes those of `node.toml`.
+        if key == "postgres.hba" {
+            return None;
+        }
+        let primary = self.of_primary.as_ref()?;
+        // The cluster's value keeps its spelling. While a restart is pending, the source is still that of the old
+        // value.
+        let overrides = primary.source != "cluster" && !primary.pending_restart;
+        overrides.then_some(primary.value.as_str())
+    }
+}
+
 pub(super) async fn run(ctx: &CommandContext, key: &str) -> Result<(), Failure> {
     let wanted = short_key(&key.to_ascii_lowercase());
     let settings = read(ctx).await?.settings;
     let stored = settings.into_iter().find(|it| short_key(&it.key) == wanted);
-    let (mut nodes, mut notes) = (serde_json::Map::new(), Vec::new());
-    let mut of_primary = None;
-    if let Some(name) = wanted.strip_prefix("postgres.") {
-        for member in ctx
-            .session
-            .cluster()
-            .await?
-            .members
-            .iter()
-            .filter(|it| it.kind() == Some(MemberKind::Data))
-        {
-            let found = effective(ctx, member, name).await;
-            let text = found
-                .as_ref()
-                .map_or_else(|it| format!("unknown: {}", it.message()), describe);
-            notes.push(format!("{}: {text}", member.name));
-            nodes.insert(member.name.clone(), serde_json::json!(found.as_ref().ok()));
-            of_primary = of_primary.or(found.ok().filter(|_| member.holder));
-        }
-    }
+    let nodes = match wanted.strip_prefix("postgres.") {
+        Some(parameter) => NodeValues::fetch(ctx, parameter).await?,
+        None => NodeValues::default(),
+    };
     let Some(setting) = stored else {
-        let (id, message, hint) = match notes.is_empty() {
-            false => (
-                "setting-not-set",
-                format!("\"{key}\" is not set for the cluster; {}", notes.join("; ")),
-                match of_primary.as_ref().map(|it| it.source.as_str()) {
-                    Some("nowhere") => "The primary has no such parameter. Check the spelling.",
-                    Some("agent") => "The agent chooses this value; see docs/operations.md.",
-                    _ => "To give it one value on all nodes, use \"pgctl config set\".",
-                },
-            ),
-            true => (
-                "unknown-setting",
-                format!("unrecognized setting \"{key}\""),
-                "Run \"pgctl config show\". PostgreSQL parameters have the prefix \"postgres.\". For Patroni's settings, \
-                 see docs/patroni-migration.md.",
-            ),
-        };
-        let (id, hint) = (id.to_owned(), hint.to_owned());
-        return Err(Failure::Refused { id, message, hint });
+        return Err(not_stored(key, &nodes));
     };
     if ctx.format == Format::Json {
         let mut json = serde_json::json!(setting);
-        json["effective"] = nodes.into();
+        json["effective"] = nodes.by_node.into();
         return output::json(&json);
     }
-    // The cluster's value keeps its spelling. While a restart is pending, the source is still that of the old value.
-    // The list of entries can be edited and stored again, so it never includes those of `node.toml`.
-    let overriding =
-        of_primary.filter(|it| it.source != "cluster" && !it.pending_restart && wanted != "postgres.hba");
-    output::line(overriding.as_ref().map_or(&setting.value, |it| &it.value))?;
-    notes
-        .iter()
-        .for_each(|note| eprintln!("{}", limits::one_line(note)));
+    output::line(nodes.primary_override(&wanted).unwrap_or(&setting.value))?;
+    for description in &nodes.descriptions {
+        eprintln!("{}", limits::one_line(description));
+    }
     Ok(())
+}
+
+/// Returns the error for a `key` that is not among the cluster's settings.
+fn not_stored(key: &str, nodes: &NodeValues) -> Failure {
+    if nodes.descriptions.is_empty() {
+        return Failure::Refused {
+            id: "unknown-setting".to_owned(),
+            message: format!("unrecognized setting \"{key}\""),
+            hint: "Run \"pgctl config show\". PostgreSQL parameters have the prefix \"postgres.\". For Patroni's settings, \
+                 see docs/patroni-migration.md."
+                .to_owned(),
+        };
+    }
+    let hint = match nodes.of_primary.as_ref().map(|it| it.source.as_str()) {
+        Some("nowhere") => "The primary has no such parameter. Check the spelling.",
+        Some("agent") => "The agent chooses this value; see docs/operations.md.",
+        _ => "To give it one value on all nodes, use \"pgctl config set\".",
+    };
+    let values = nodes.descriptions.join("; ");
+    Failure::Refused {
+        id: "setting-not-set".to_owned(),
+        message: format!("\"{key}\" is not set for the cluster; {values}"),
+        hint: hint.to_owned(),
+    }
 }

@@ -2,8 +2,10 @@
 
 use std::net::IpAddr;
 
+/// A `pg_hba.conf` entry.
 struct Entry<'a> {
     line: &'a str,
+    /// The connection type: `local`, `host`, `hostssl` and so on.
     kind: &'a str,
     database: &'a str,
     user: &'a str,
@@ -33,54 +35,98 @@ impl<'a> Entry<'a> {
     /// Returns whether this entry accepts clients that `reject` singles out. An entry that is narrower than `reject` is
     /// a deliberate exception.
     fn shadows(&self, reject: &Entry<'_>) -> bool {
-        let covers = |own: &str, other: &str| {
-            own == "all" || other.split(',').all(|it| own.split(',').any(|name| name == it))
-        };
-        if self.rejects || !covers(self.database, reject.database) || !covers(self.user, reject.user) {
+        if self.rejects || !lists_all(self.database, reject.database) || !lists_all(self.user, reject.user) {
             return false;
         }
-        let has_all_kinds = self.kind == reject.kind || (self.kind == "host" && reject.kind != "local");
-        let has_some_kind = has_all_kinds || (reject.kind == "host" && self.kind != "local");
-        let has_all_addresses = contains(self.address, reject.address);
-        let has_some_address =
-            has_all_addresses || contains(reject.address, self.address) || self.address == "samenet";
-        let singles_out = (self.database, self.user) != (reject.database, reject.user)
-            || (has_all_addresses && self.address != reject.address);
-        (has_all_kinds && has_all_addresses) || (has_some_kind && has_some_address && singles_out)
+        if self.covers_connection_type(reject) && contains(self.address, reject.address) {
+            return true;
+        }
+        self.overlaps_connection_type(reject) && self.overlaps_address(reject) && self.is_broader_than(reject)
+    }
+
+    /// `host` covers every TCP connection type, such as `hostssl`.
+    fn covers_connection_type(&self, other: &Entry<'_>) -> bool {
+        self.kind == other.kind || (self.kind == "host" && other.kind != "local")
+    }
+
+    fn overlaps_connection_type(&self, other: &Entry<'_>) -> bool {
+        self.covers_connection_type(other) || other.covers_connection_type(self)
+    }
+
+    /// The subnets of `samenet` are unknown here, so they may overlap with any address.
+    fn overlaps_address(&self, other: &Entry<'_>) -> bool {
+        self.address == "samenet"
+            || contains(self.address, other.address)
+            || contains(other.address, self.address)
+    }
+
+    /// Returns whether this entry, which has all databases and users of `other`, has more of them or more addresses.
+    fn is_broader_than(&self, other: &Entry<'_>) -> bool {
+        let has_more_addresses = self.address != other.address && contains(self.address, other.address);
+        self.database != other.database || self.user != other.user || has_more_addresses
+    }
+}
+
+/// Returns whether the comma-separated list of databases or users `outer` has every name of `inner`.
+fn lists_all(outer: &str, inner: &str) -> bool {
+    let is_listed = |name: &str| outer.split(',').any(|listed| listed == name);
+    outer == "all" || inner.split(',').all(is_listed)
+}
+
+/// An address range in CIDR notation.
+struct Network {
+    is_ipv4: bool,
+    /// An IPv4 address occupies the highest 32 bits.
+    bits: u128,
+    prefix_length: u32,
+}
+
+impl Network {
+    fn parse(text: &str) -> Option<Network> {
+        let (address, prefix_length) = text.split_once('/')?;
+        let address: IpAddr = address.parse().ok()?;
+        Some(Network {
+            is_ipv4: address.is_ipv4(),
+            bits: match address {
+                IpAddr::V4(address) => u128::from(address.to_bits()) << 96,
+                IpAddr::V6(address) => address.to_bits(),
+            },
+            prefix_length: prefix_length.parse().ok()?,
+        })
+    }
+
+    fn contains(&self, other: &Network) -> bool {
+        let common_prefix_length = (self.bits ^ other.bits).leading_zeros();
+        self.is_ipv4 == other.is_ipv4
+            && self.prefix_length <= other.prefix_length
+            && self.prefix_length <= common_prefix_length
     }
 }
 
 /// Returns whether the address field `outer` is known to match every client that `inner` does.
 fn contains(outer: &str, inner: &str) -> bool {
-    let network = |text: &str| {
-        let (address, bits) = text.split_once('/')?;
-        let (address, bits) = (address.parse::<IpAddr>().ok()?, bits.parse::<u32>().ok()?);
-        Some(match address {
-            IpAddr::V4(address) => (true, u128::from(address.to_bits()) << 96, bits),
-            IpAddr::V6(address) => (false, address.to_bits(), bits),
-        })
-    };
-    let is_subnet = network(outer).zip(network(inner)).is_some_and(
-        |((is_v4, first, bits), (other_is_v4, other, other_bits))| {
-            is_v4 == other_is_v4 && bits <= other_bits && (first ^ other).leading_zeros() >= bits
-        },
-    );
-    outer == "all" || outer == inner || is_subnet
+    match (Network::parse(outer), Network::parse(inner)) {
+        _ if outer == "all" || outer == inner => true,
+        (Some(outer), Some(inner)) => outer.contains(&inner),
+        _ => false,
+    }
 }
 
-/// Returns a warning for each such entry in `list`.
+/// Returns a warning for each shadowed `reject` entry in `list`, which has one entry per line.
 pub(super) fn find(list: &str) -> Vec<String> {
     let entries = Vec::from_iter(list.lines().filter_map(Entry::parse));
-    let warning = |(at, reject): (usize, &Entry<'_>)| {
-        let earlier = entries[..at]
-            .iter()
-            .find(|it| reject.rejects && it.shadows(reject))?;
-        Some(format!(
-            "\"{}\" matches before \"{}\", and accepts its clients; put the reject entry first",
-            earlier.line, reject.line
-        ))
-    };
-    entries.iter().enumerate().filter_map(warning).collect()
+    let mut warnings = Vec::new();
+    for (index, entry) in entries.iter().enumerate() {
+        if entry.rejects
+            && let Some(earlier) = entries[..index].iter().find(|it| it.shadows(entry))
+        {
+            warnings.push(format!(
+                "\"{}\" matches before \"{}\", and accepts its clients; put the reject entry first",
+                earlier.line, entry.line
+            ));
+        }
+    }
+    warnings
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ pub struct Args {
     #[command(flatten)]
     scripts: Scripts,
     #[command(flatten)]
-    manner: RolloutOptions,
+    options: RolloutOptions,
 }
 
 /// Rollout options.
@@ -96,7 +96,7 @@ fn parse_cancel_target(text: &str) -> Result<CancelTarget, ArgError> {
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
-    let (scripts, options) = (&args.scripts, &args.manner);
+    let (scripts, options) = (&args.scripts, &args.options);
     let database = &scripts.database;
     let runnable = files::runnable(&scripts.paths)?;
     let (session, any_agent) = (globals.session()?, agents::session_without_timeout(globals)?);

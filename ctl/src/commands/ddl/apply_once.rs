@@ -1,11 +1,19 @@
 //! Keeps `pgctl ddl apply` from repeating the files of a directory. Files that are named individually always run.
+//!
+//! The database has two kinds of records. The *history* is pgctl's table `pgctl.migrations`, whose entries are grouped
+//! into named *series*. A *version table* belongs to a migration tool such as Flyway, and `apply` only reads it.
+//!
+//! [`DirectoryFiles::load`] reads the records, [`pending`] omits the files that have run, and
+//! [`DirectoryFiles::with_records`] adds the statements that record the others.
 
 use super::files::Runnable;
 use super::planning::Scripts;
 use super::records::{self, Records};
+use super::search_path::SearchPath;
 use crate::failure::Failure;
 use crate::output::escape_control;
 use crate::session::Session;
+use ddl::migrate::layout::Directory;
 use ddl::migrate::{Entry, History, Series, Tool, VersionTable, checksum};
 use ddl::plan::{Class, Step, append_record};
 use proto::rollout::MigrationsRequest;
@@ -22,8 +30,22 @@ pub struct DirectoryFiles {
     request: MigrationsRequest,
     pub records: Records,
     series: String,
-    /// The tool and the version table of each directory.
-    tables: Vec<Option<(Tool, VersionTable)>>,
+    /// One element for each directory, in order. It is `None` if the directory's tool has no version table.
+    tables: Vec<Option<ToolTable>>,
+}
+
+/// A migration tool and its version table.
+struct ToolTable {
+    tool: Tool,
+    table: VersionTable,
+}
+
+impl ToolTable {
+    fn find(tool: Tool, records: &Records, search_path: Option<&SearchPath>) -> Option<ToolTable> {
+        let name = records::default_table(tool, search_path)?;
+        let table = records.table(&name)?;
+        Some(ToolTable { tool, table })
+    }
 }
 
 impl DirectoryFiles {
@@ -36,10 +58,8 @@ impl DirectoryFiles {
         if runnable.directories.is_empty() {
             return Ok(None);
         }
-        let (directories, search_path) = (
-            runnable.directories.iter().map(|(_, it)| it),
-            scripts.search_path.as_ref(),
-        );
+        let directories = runnable.directories.iter().map(|(_, it)| it);
+        let search_path = scripts.search_path.as_ref();
         let request = MigrationsRequest {
             database: scripts.database.clone(),
             tables: records::tables(directories.clone(), search_path),
@@ -56,14 +76,18 @@ impl DirectoryFiles {
         }
         warn_about_version_tables(&records);
         let series = History::series_name(SERIES, records.other_schema(search_path));
-        let entries = runnable
-            .texts
-            .iter()
-            .filter_map(|(path, text)| Some((path.clone(), entry(&series, &scripts.paths, path, text)?)));
-        let table_of = |tool| Some((tool, records.table(&records::default_table(tool, search_path)?)?));
+        let mut entries = HashMap::new();
+        for (path, text) in &runnable.texts {
+            if let Some(entry) = entry(&series, &scripts.paths, path, text) {
+                entries.insert(path.clone(), entry);
+            }
+        }
+        let tables = directories
+            .map(|it| ToolTable::find(it.tool, &records, search_path))
+            .collect();
         Ok(Some(DirectoryFiles {
-            entries: entries.collect(),
-            tables: directories.map(|it| table_of(it.tool)).collect(),
+            entries,
+            tables,
             series,
             request,
             records,
@@ -116,7 +140,7 @@ impl DirectoryFiles {
             ));
         }
         let mut guarded = with_guards(steps, self.guards()?);
-        for (tool, table) in self.tables.iter().flatten() {
+        for ToolTable { tool, table } in self.tables.iter().flatten() {
             records::take_lock_of(*tool, &self.request.database, &table.name, &mut guarded);
         }
         Ok(guarded
@@ -128,7 +152,7 @@ impl DirectoryFiles {
     /// Returns the statements that fail if a version table or the history has changed since it was read.
     fn guards(&self) -> Result<Vec<String>, Failure> {
         let mut guards = Vec::new();
-        for (tool, table) in self.tables.iter().flatten() {
+        for ToolTable { tool, table } in self.tables.iter().flatten() {
             if tool.owns(table) && table.rows.is_some() {
                 guards.push(table.guard_sql()?);
             }
@@ -137,6 +161,7 @@ impl DirectoryFiles {
         Ok(guards)
     }
 
+    /// Returns one file's steps with the statement that records it, in its last step or in an additional one.
     fn record_file(&self, file_steps: &[Step]) -> Vec<Step> {
         let mut steps = file_steps.to_vec();
         let Some((path, entry)) = file_steps
@@ -148,6 +173,7 @@ impl DirectoryFiles {
         append_record(&mut steps, path, vec![store_sql(entry)]);
         let record_at = steps.len() - 1;
         let mut undo = match file_steps.get(record_at) {
+            // The step is irreversible, and stays so.
             Some(shared_step) if shared_step.undo.is_empty() => return steps,
             Some(shared_step) => shared_step.undo.clone(),
             None => Vec::new(),
@@ -218,25 +244,37 @@ pub fn pending(
         let is_pending = |name: &str| paths.contains(root.join(name).as_path());
         let is_new = directory.migrations.iter().all(|it| is_pending(&it.file.name));
         directory.check(is_pending, &recorded, is_new)?;
-        let table = files.and_then(|files| files.tables[number].as_ref());
-        let Some((_, table)) = table.filter(|(_, table)| table.rows.is_some() && !scripts.again) else {
-            continue;
-        };
-        if let Some(name) = Series::run_by_tool(directory, table)?
-            .iter()
-            .find(|name| is_pending(name))
+        let tool_table = files.and_then(|files| files.tables[number].as_ref());
+        if !scripts.again
+            && let Some(ToolTable { table, .. }) = tool_table
         {
-            return Err(Failure::Refused {
-                id: "migration-other-history".to_owned(),
-                message: format!(
-                    "file {name:?} is already applied, according to table {}",
-                    table.name
-                ),
-                hint: "Use `pgctl ddl migrate`. To run all files of the directory, add --again.".to_owned(),
-            });
+            reject_if_run_by_tool(directory, table, is_pending)?;
         }
     }
     Ok(pending)
+}
+
+/// Fails if the version `table` of the directory's tool lists a pending file as applied.
+fn reject_if_run_by_tool(
+    directory: &Directory,
+    table: &VersionTable,
+    is_pending: impl Fn(&str) -> bool,
+) -> Result<(), Failure> {
+    if table.rows.is_none() {
+        return Ok(());
+    }
+    let applied = Series::run_by_tool(directory, table)?;
+    let Some(name) = applied.iter().find(|name| is_pending(name.as_str())) else {
+        return Ok(());
+    };
+    Err(Failure::Refused {
+        id: "migration-other-history".to_owned(),
+        message: format!(
+            "file {name:?} is already applied, according to table {}",
+            table.name
+        ),
+        hint: "Use `pgctl ddl migrate`. To run all files of the directory, add --again.".to_owned(),
+    })
 }
 
 /// Returns the entry for the file at `path`, if it is in one of the directories among `arguments`.

@@ -47,7 +47,7 @@ pub struct Args {
     #[arg(long, value_name = "TEXT", value_parser = limits::text_argument)]
     reason: Option<String>,
     #[command(flatten)]
-    manner: RolloutOptions,
+    options: RolloutOptions,
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
@@ -99,5 +99,5 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     if let Some(reason) = args.reason.as_ref().filter(|_| args.force) {
         name.push_str(&format!(" (forced: {reason})"));
     }
-    apply::start_rollout(globals, &name, &args.database, &steps, &args.manner).await
+    apply::start_rollout(globals, &name, &args.database, &steps, &args.options).await
 }

@@ -54,7 +54,7 @@ pub struct Args {
     #[arg(long)]
     null_becomes_default: bool,
     #[command(flatten)]
-    manner: RolloutOptions,
+    options: RolloutOptions,
 }
 
 #[derive(Serialize)]
@@ -90,6 +90,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let version = args.version.as_deref().unwrap_or(WIDENING_VERSION);
     let mut change = read_change(args)?;
     let session = versions::primary(&agents::session_without_timeout(globals)?).await?;
+    // The change can extend to the tables that reference its own, whose definitions must then be fetched too.
     let (facts, all_versions) = loop {
         let (facts, all_versions) =
             versions::fetch_versions(&session, &args.database, &change.table_names()).await?;
@@ -108,34 +109,37 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     if change.widening {
         steps.extend(expand::finish_widening(&expansion, &facts));
     }
-    if args.manner.consent.dry_run {
+    if args.options.consent.dry_run {
         Preflight::of_agents(&session)
             .await
             .database(&args.database)
             .print();
-        return match globals.output {
-            Format::Json => output::json(&ExpandPlanOutput {
-                version,
-                database: &args.database,
-                notes: &notes,
-                steps: step_outputs(&steps),
-            }),
-            Format::Table => {
-                for note in &notes {
-                    output::line(format!("note: {note}"))?;
-                }
-                for (number, step) in steps.iter().enumerate() {
-                    output::line(format!("{:>3}. {}", number + 1, step.sql.join(";\n     ")))?;
-                }
-                Ok(())
-            }
+        let plan = ExpandPlanOutput {
+            version,
+            database: &args.database,
+            notes: &notes,
+            steps: step_outputs(&steps),
         };
+        return print_plan(globals.output, &plan);
     }
     for note in &notes {
         eprintln!("note: {}", escape_control(note));
     }
     let name = format!("expand {version}");
-    apply::start_rollout(globals, &name, &args.database, &steps, &args.manner).await
+    apply::start_rollout(globals, &name, &args.database, &steps, &args.options).await
+}
+
+fn print_plan(format: Format, plan: &ExpandPlanOutput<'_>) -> Result<(), Failure> {
+    if format == Format::Json {
+        return output::json(plan);
+    }
+    for note in plan.notes {
+        output::line(format!("note: {note}"))?;
+    }
+    for (number, step) in plan.steps.iter().enumerate() {
+        output::line(format!("{:>3}. {}", number + 1, step.sql.join(";\n     ")))?;
+    }
+    Ok(())
 }
 
 fn read_change(args: &Args) -> Result<expand::Change, Failure> {

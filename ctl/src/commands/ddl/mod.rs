@@ -69,9 +69,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<ExitCode, Failure> {
         Verb::Contract(args) => contract::run(globals, args).await,
         Verb::Versions(args) => versions::run(globals, args).await,
         Verb::Status(_) => rollout::status(globals).await,
-        // The last argument is `undo`, which applies only to an abort.
-        Verb::Pause(_) => rollout::send_command(globals, "pause", false).await,
-        Verb::Resume(_) => rollout::send_command(globals, "resume", false).await,
+        Verb::Pause(_) => rollout::send_command(globals, rollout::Command::Pause).await,
+        Verb::Resume(_) => rollout::send_command(globals, rollout::Command::Resume).await,
         Verb::Abort(args) => rollout::abort(globals, args).await,
         Verb::History(_) => rollout::history(globals).await,
         Verb::Janitor(args) => janitor::run(globals, args).await,

@@ -100,7 +100,7 @@ pub fn plan_texts(
     let (reply, search_path) = (schema.clone(), scripts.search_path.clone());
     let work = move || ddl::plan::plan(&texts, &catalog(&reply, search_path.as_ref()), &options);
     let steps = with_large_stack(work)?.map_err(report_errors)?;
-    super::stored_statements::shrink(&steps)?;
+    super::stored_statements::check_size(&steps)?;
     Ok(PlannedRollout { name, schema, steps })
 }
 

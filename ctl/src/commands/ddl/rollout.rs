@@ -66,28 +66,55 @@ pub async fn status(globals: &Globals) -> Result<(), Failure> {
     show(globals.output, &status)
 }
 
-/// Sends `pause`, `resume` or `abort` to the current rollout and prints its status. `undo` makes an abort revert the
-/// completed steps.
-pub async fn send_command(globals: &Globals, command: &str, undo: bool) -> Result<(), Failure> {
+/// A command to the current rollout.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Command {
+    Pause,
+    Resume,
+    Abort,
+    /// Also reverts the completed steps.
+    AbortAndUndo,
+}
+
+impl Command {
+    fn wire_name(self) -> &'static str {
+        match self {
+            Command::Pause => "pause",
+            Command::Resume => "resume",
+            Command::Abort | Command::AbortAndUndo => "abort",
+        }
+    }
+}
+
+fn is_aborting(rollout: &RolloutState) -> bool {
+    matches!(
+        RolloutPhase::from_name(&rollout.phase),
+        Some(RolloutPhase::Aborting { .. })
+    )
+}
+
+fn is_unfinished(rollout: &RolloutState) -> bool {
+    !matches!(
+        RolloutPhase::from_name(&rollout.phase),
+        Some(RolloutPhase::Done | RolloutPhase::Aborted)
+    )
+}
+
+/// Sends `command` to the current rollout and prints its status.
+pub async fn send_command(globals: &Globals, command: Command) -> Result<(), Failure> {
     // In the public API, the RPC that sends a command to the rollout is called `Direct`, and the command is `order`.
     let request = DirectRequest {
         request: Session::request_id(),
-        order: command.to_owned(),
-        undo,
+        order: command.wire_name().to_owned(),
+        undo: command == Command::AbortAndUndo,
         ..Default::default()
     };
     let session = globals.session()?;
-    let command = async |mut client: agents::Client| client.direct(request.clone()).await;
-    let mut status = call_rollout(&session, Intent::Write, command).await?;
+    let rpc = async |mut client: agents::Client| client.direct(request.clone()).await;
+    let mut status = call_rollout(&session, Intent::Write, rpc).await?;
     // Wait for an abort to finish, because a new rollout is rejected until then.
     let began = Instant::now();
-    while status.rollout.as_ref().is_some_and(|rollout| {
-        matches!(
-            RolloutPhase::from_name(&rollout.phase),
-            Some(RolloutPhase::Aborting { .. })
-        )
-    }) && began.elapsed() < ABORT_TIMEOUT
-    {
+    while status.rollout.as_ref().is_some_and(is_aborting) && began.elapsed() < ABORT_TIMEOUT {
         tokio::time::sleep(ABORT_POLL_INTERVAL).await;
         status = agents::status(&session).await.unwrap_or(status);
     }
@@ -105,12 +132,7 @@ pub async fn abort(globals: &Globals, args: &AbortArgs) -> Result<(), Failure> {
     let session = globals.session()?;
     let mut preflight = Preflight::of_agents(&session).await;
     let rollout = agents::status(&session).await?.rollout;
-    match rollout.filter(|rollout| {
-        !matches!(
-            RolloutPhase::from_name(&rollout.phase),
-            Some(RolloutPhase::Done | RolloutPhase::Aborted)
-        )
-    }) {
+    match rollout.filter(is_unfinished) {
         Some(rollout) => {
             let reverted = rollout
                 .steps
@@ -129,7 +151,12 @@ pub async fn abort(globals: &Globals, args: &AbortArgs) -> Result<(), Failure> {
         None => {}
     }
     preflight.pass(globals.output, args.consent, question, Unattended::Refuse)?;
-    send_command(globals, "abort", args.undo).await
+    let command = if args.undo {
+        Command::AbortAndUndo
+    } else {
+        Command::Abort
+    };
+    send_command(globals, command).await
 }
 
 pub async fn history(globals: &Globals) -> Result<(), Failure> {
@@ -206,9 +233,21 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
     if let Some(limits) = rollout.limits.as_ref().filter(|it| it.cancel_blockers_s > 0) {
         output::line(describe_cancel_policy(limits))?;
     }
-    // Print one row per step. The duration, the number of attempts to get the locks, and the stall are shown only for
-    // finished steps.
-    let rows = rollout.steps.iter().enumerate().map(|(number, step)| {
+    print_steps(&rollout.steps)?;
+    // If a step is running, add its progress.
+    if status.live.is_some() {
+        output::line(progress_line(status))?;
+    }
+    if !rollout.fingerprint.is_empty() {
+        output::line(format!("schema {}", rollout.fingerprint))?;
+    }
+    Ok(())
+}
+
+/// Prints one row per step. The duration, the number of attempts to get the locks, and the stall are shown only for
+/// finished steps.
+fn print_steps(steps: &[StepState]) -> Result<(), Failure> {
+    let rows = steps.iter().enumerate().map(|(number, step)| {
         let done = is_done(step);
         let if_done = |text: String| output::or_dash(done.then_some(text));
         vec![
@@ -234,15 +273,7 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
         "note",
         "statement",
     ];
-    output::table(&headings, rows)?;
-    // If a step is running, add its progress.
-    if status.live.is_some() {
-        output::line(progress_line(status))?;
-    }
-    if !rollout.fingerprint.is_empty() {
-        output::line(format!("schema {}", rollout.fingerprint))?;
-    }
-    Ok(())
+    output::table(&headings, rows)
 }
 
 /// Describes which blocking sessions the rollout cancels.

@@ -18,8 +18,16 @@ const MANAGED_SERVER: &str = "SELECT system_identifier FROM pg_control_system()
 /// A shorter measurement of the delays between the agents says little about their worst case.
 const MIN_MEASUREMENT_MINUTES: u64 = 10;
 
-/// Asks the agents about the cluster of the server that is being checked. Returns `None` if it belongs to none, or if
-/// it was specified explicitly and the agents at hand are not its own.
+/// What the agents report about the cluster of the server that is being checked.
+pub(super) enum ClusterStatus {
+    /// The server belongs to no cluster, or it was specified explicitly and the agents at hand are not its own.
+    NotApplicable,
+    /// The agents could not be asked.
+    Unknown(Failure),
+    Known(Box<Cluster>),
+}
+
+/// Asks the agents about the cluster of the server that is being checked.
 ///
 /// # Errors
 /// Fails if the server is unreachable.
@@ -27,12 +35,12 @@ pub(super) async fn status(
     ctx: impl FnOnce() -> Result<CommandContext, Failure>,
     globals: &Globals,
     args: &CheckArgs,
-) -> Result<Option<Result<Cluster, Failure>>, Failure> {
+) -> Result<ClusterStatus, Failure> {
     let rows = crate::checks::query(&args.connect(globals).await?, MANAGED_SERVER).await;
     let system_id = match rows {
         Ok(rows) => match rows.optional_value::<SystemId>().map_err(unexpected_result)? {
             Some(SystemId(id)) => Some(id.to_string()),
-            None => return Ok(None),
+            None => return Ok(ClusterStatus::NotApplicable),
         },
         // The query fails if its function was revoked. Then nothing is known about the server's cluster.
         Err(_) => None,
@@ -44,10 +52,14 @@ pub(super) async fn status(
         (Ok(_), None) | (Err(_), Some(_)) => is_local,
         (Err(_), None) => false,
     };
-    Ok(is_relevant.then_some(status))
+    Ok(match status {
+        _ if !is_relevant => ClusterStatus::NotApplicable,
+        Ok(cluster) => ClusterStatus::Known(Box::new(cluster)),
+        Err(failure) => ClusterStatus::Unknown(failure),
+    })
 }
 
-pub(super) fn findings(status: Option<&Result<Cluster, Failure>>) -> Vec<Finding> {
+pub(super) fn findings(status: &ClusterStatus) -> Vec<Finding> {
     let finding = |severity, evidence: String, hint: &str| Finding {
         id: "cluster",
         severity,
@@ -59,8 +71,8 @@ pub(super) fn findings(status: Option<&Result<Cluster, Failure>>) -> Vec<Finding
         },
     };
     match status {
-        None => Vec::new(),
-        Some(Err(failure)) => {
+        ClusterStatus::NotApplicable => Vec::new(),
+        ClusterStatus::Unknown(failure) => {
             // A user without credentials for the agents can still check the server.
             let severity = match failure {
                 Failure::Unreachable { .. } => Severity::Warning,
@@ -69,7 +81,7 @@ pub(super) fn findings(status: Option<&Result<Cluster, Failure>>) -> Vec<Finding
             let evidence = format!("could not check the cluster: {}", failure.message());
             vec![finding(severity, evidence, "")]
         }
-        Some(Ok(cluster)) => {
+        ClusterStatus::Known(cluster) => {
             let problems = cluster.safety.iter().flat_map(safety::problems);
             let findings = problems.map(|problem| {
                 let severity = severity(cluster, &problem);
@@ -95,26 +107,25 @@ fn severity(cluster: &Cluster, problem: &Problem) -> Severity {
     }
 }
 
+/// Returns for how long the agent of `member` has measured the delays, or `None` if it is not measuring them.
+fn measured_minutes(member: &Member) -> Option<u64> {
+    if member.state() == Some(MemberState::Silent) || member.longest_silence_ms.is_none() {
+        return None;
+    }
+    Some(member.uptime_s? / 60)
+}
+
 /// Recommends a timing profile, given the longest time for which one agent received nothing from another. An agent's
 /// restart resets that measurement on all nodes.
 pub(super) fn timing_advice(members: &[Member]) -> String {
-    let minutes = |member: &Member| {
-        let is_measuring = member.state() != Some(MemberState::Silent) && member.longest_silence_ms.is_some();
-        member
-            .uptime_s
-            .filter(|_| is_measuring)
-            .map(|seconds| seconds / 60)
-    };
     // `None` is less than any number, so one member without a measurement is enough.
-    let minutes = members.iter().map(minutes).min().flatten();
+    let minutes = members.iter().map(measured_minutes).min().flatten();
+    let minutes = minutes.filter(|it| *it >= MIN_MEASUREMENT_MINUTES);
     let longest_ms = members
         .iter()
         .filter_map(|member| member.longest_silence_ms)
         .max();
-    let Some((minutes, longest_ms)) = minutes
-        .filter(|it| *it >= MIN_MEASUREMENT_MINUTES)
-        .zip(longest_ms)
-    else {
+    let (Some(minutes), Some(longest_ms)) = (minutes, longest_ms) else {
         return format!(
             "timing: no advice until all agents have measured each other for {MIN_MEASUREMENT_MINUTES} minutes"
         );

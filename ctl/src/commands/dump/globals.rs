@@ -15,24 +15,40 @@ pub fn without_existing(script: &[u8], existing: &[String]) -> (Vec<u8>, Vec<Str
     let mut open_quote = None;
     for line in script.split_inclusive(|byte| *byte == b'\n') {
         let begins_statement = open_quote.is_none();
-        if !(begins_statement && line.starts_with(b"--")) {
-            open_quote = line.iter().fold(open_quote, |open, byte| match (open, *byte) {
-                (None, quote @ (b'\'' | b'"')) => Some(quote),
-                (Some(quote), byte) if quote == byte => None,
-                (open, _) => open,
-            });
+        let is_comment = begins_statement && line.starts_with(b"--");
+        if !is_comment {
+            open_quote = open_quote_after(line, open_quote);
         }
-        let start = existing.iter().find(|start| line.starts_with(start.as_bytes()));
-        match start.filter(|_| begins_statement && open_quote.is_none()) {
-            Some(start) => {
-                let object = start.strip_prefix("CREATE ");
-                skipped
-                    .extend(object.map(|it| it.trim_end_matches(';').trim_end_matches(" OWNER ").to_owned()));
-            }
-            None => kept.extend(line),
+        let is_whole_statement = begins_statement && open_quote.is_none();
+        match existing.iter().find(|start| line.starts_with(start.as_bytes())) {
+            Some(start) if is_whole_statement => skipped.extend(created_object(start)),
+            _ => kept.extend(line),
         }
     }
     (kept, skipped)
+}
+
+/// Returns the quote character that is open at the end of `line`, given the one that is `open` at its start.
+fn open_quote_after(line: &[u8], mut open: Option<u8>) -> Option<u8> {
+    for &byte in line {
+        if open == Some(byte) {
+            open = None;
+        } else if open.is_none() && matches!(byte, b'\'' | b'"') {
+            open = Some(byte);
+        }
+    }
+    open
+}
+
+/// Returns the object that a row of [`EXISTING`] creates, such as `ROLE app`, or `None` for an `ALTER` statement.
+fn created_object(statement_start: &str) -> Option<String> {
+    let object = statement_start.strip_prefix("CREATE ")?;
+    Some(
+        object
+            .trim_end_matches(';')
+            .trim_end_matches(" OWNER ")
+            .to_owned(),
+    )
 }
 
 #[cfg(test)]

@@ -187,7 +187,7 @@ pub fn set_aside_if_left(config: &Path) -> Result<Option<PathBuf>, Failure> {
 
 /// Stops the agent, and renames its files. Returns the new path of the state directory.
 fn set_aside(config: &Path, node: &LocalNode) -> Result<PathBuf, Failure> {
-    service::stop(config, true)?;
+    service::stop_and_disable(config)?;
     let has_left = node.current_state_dir().join(Departure::FILE).exists();
     if !has_left && local_node::is_listening(&node.peer) {
         return Err(Failure::local(

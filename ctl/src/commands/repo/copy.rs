@@ -6,7 +6,7 @@ use crate::globals::Globals;
 use crate::output::{self, Format, Meter, bytes};
 use crate::ownership::check_owner;
 use crate::repositories::{Repositories, RepositoryArgs, repository_failure};
-use repository::{CopyReport, Repository, copy};
+use repository::{CopyReport, IncarnationKey, Repository, copy};
 use serde::Serialize;
 use std::path::PathBuf;
 
@@ -54,6 +54,27 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let destination = source.with_repository(Some(&args.to));
     let (from, cluster) = open(&source).await?;
     let (to, _) = open(&destination).await?;
+    let incarnations = select_incarnations(args, &source, &from, cluster).await?;
+    let targets: Vec<_> = incarnations.iter().map(|key| (&to, key)).collect();
+    check_owner(&destination, &targets).await?;
+    let mut results = Vec::new();
+    for key in incarnations {
+        results.push(copy_incarnation(args, &from, &to, &key).await?);
+    }
+    match globals.output {
+        Format::Json => output::json(&results)?,
+        Format::Table => results.iter().try_for_each(print)?,
+    }
+    reject_if_incomplete(args, &results)
+}
+
+/// Returns the incarnations of `cluster` that the source repository has and the options select. Fails if there is none.
+async fn select_incarnations(
+    args: &Args,
+    source: &Repositories,
+    from: &Repository,
+    cluster: Option<String>,
+) -> Result<Vec<IncarnationKey>, Failure> {
     let cluster = cluster.ok_or_else(|| {
         Failure::usage(format!(
             "file \"{}\" has no cluster name: specify one with --cluster",
@@ -74,32 +95,36 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         );
         return Err(Failure::refused("nothing-archived", message));
     }
-    let targets: Vec<_> = incarnations.iter().map(|key| (&to, key)).collect();
-    check_owner(&destination, &targets).await?;
-    let mut results = Vec::new();
-    for key in incarnations {
-        let mut meter = Meter::new(&format!("{} to {}", args.from, args.to));
-        let progress = |copied, all| meter.update(format!("{} of {}", bytes(copied), bytes(all)));
-        let copied = copy(&from, &to, &key, progress)
-            .await
-            .map_err(|error| Failure::Refused {
-                id: "repository".to_owned(),
-                message: error.to_string(),
-                hint: "Run the command again to resume the copy.".to_owned(),
-            })?;
-        drop(meter);
-        results.push(CopyResult {
-            from: args.from.clone(),
-            to: args.to.clone(),
-            cluster: key.cluster().to_owned(),
-            incarnation: key.incarnation().to_owned(),
-            copied,
-        });
-    }
-    match globals.output {
-        Format::Json => output::json(&results)?,
-        Format::Table => results.iter().try_for_each(print)?,
-    }
+    Ok(incarnations)
+}
+
+async fn copy_incarnation(
+    args: &Args,
+    from: &Repository,
+    to: &Repository,
+    key: &IncarnationKey,
+) -> Result<CopyResult, Failure> {
+    let mut meter = Meter::new(&format!("{} to {}", args.from, args.to));
+    let progress = |copied, all| meter.update(format!("{} of {}", bytes(copied), bytes(all)));
+    let copied = copy(from, to, key, progress)
+        .await
+        .map_err(|error| Failure::Refused {
+            id: "repository".to_owned(),
+            message: error.to_string(),
+            hint: "Run the command again to resume the copy.".to_owned(),
+        })?;
+    drop(meter);
+    Ok(CopyResult {
+        from: args.from.clone(),
+        to: args.to.clone(),
+        cluster: key.cluster().to_owned(),
+        incarnation: key.incarnation().to_owned(),
+        copied,
+    })
+}
+
+/// Fails if an object was skipped.
+fn reject_if_incomplete(args: &Args, results: &[CopyResult]) -> Result<(), Failure> {
     let skipped: usize = results.iter().map(|one| one.copied.left_out.len()).sum();
     if skipped == 0 {
         return Ok(());
@@ -115,6 +140,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     })
 }
 
+/// Opens the selected repository. Also returns the name of the selected cluster, if there is one.
 async fn open(repositories: &Repositories) -> Result<(Repository, Option<String>), Failure> {
     let (config, cluster) = repositories.read()?;
     let repository = Repository::open(&config).await.map_err(repository_failure)?;

@@ -20,44 +20,76 @@ struct RekeyResult {
     rekeyed: Rekeyed,
 }
 
+/// The part of a repository to rekey. An incarnation is the archive of one cluster name and system identifier.
+enum Scope {
+    WholeRepository,
+    Incarnations(Vec<IncarnationKey>),
+}
+
+/// The key rotation in one repository.
+struct Rotation {
+    config: RepositoryConfig,
+    scope: Scope,
+}
+
+impl Rotation {
+    fn describe(&self) -> String {
+        let owners = match &self.scope {
+            Scope::WholeRepository => "all clusters".to_owned(),
+            Scope::Incarnations(keys) => {
+                Vec::from_iter(keys.iter().map(IncarnationKey::to_string)).join(", ")
+            }
+        };
+        format!("the data keys of {owners}, in repository {}", self.config.name)
+    }
+
+    async fn run(&self, old_key: &Secret) -> Result<RekeyResult, Failure> {
+        let config = &self.config;
+        let mut meter = Meter::new(&config.name);
+        let progress = |done: Rekeyed| meter.update(format!("{} data keys", done.changed + done.already));
+        let rekeyed = match &self.scope {
+            Scope::Incarnations(keys) => rekey_only(config, keys, old_key, progress).await,
+            Scope::WholeRepository => rekey(config, old_key, progress).await,
+        };
+        Ok(RekeyResult {
+            repository: config.name.clone(),
+            rekeyed: rekeyed.map_err(repository_failure)?,
+        })
+    }
+}
+
+fn read_key(path: &Path) -> Result<Secret, Failure> {
+    let key_path = path.display();
+    let text = limits::read_to_string(path)
+        .map_err(|error| Failure::usage(format!("could not read key file \"{key_path}\": {error}")))?;
+    // Do not include the file's contents in the error, because they may be most of a key.
+    Secret::parse(&text).ok_or_else(|| {
+        Failure::usage(format!(
+            "invalid key in file \"{key_path}\": expected 64 hexadecimal digits"
+        ))
+    })
+}
+
 pub async fn run(
     format: Format,
     repositories: &Repositories,
     old_key_file: &Path,
     consent: Consent,
 ) -> Result<(), Failure> {
-    let key_path = old_key_file.display();
-    let text = limits::read_to_string(old_key_file)
-        .map_err(|error| Failure::usage(format!("could not read key file \"{key_path}\": {error}")))?;
-    // Do not include the file's contents in the error, because they may be most of a key.
-    let old_key = Secret::parse(&text).ok_or_else(|| {
-        Failure::usage(format!(
-            "invalid key in file \"{key_path}\": expected 64 hexadecimal digits"
-        ))
-    })?;
+    let old_key = read_key(old_key_file)?;
     let (configs, cluster) = repositories.read_each()?;
     let local = LocalCluster::find(repositories)?;
     // Select in every repository first, so that a refusal comes before any key is changed.
     let mut selected = Vec::new();
     for config in configs.into_iter().filter(RepositoryConfig::encrypts) {
-        let incarnations = select(repositories, &config, cluster.as_deref(), local.as_ref()).await?;
-        selected.push((config, incarnations));
+        let scope = select(repositories, &config, cluster.as_deref(), local.as_ref()).await?;
+        selected.push(Rotation { config, scope });
     }
     if selected.is_empty() {
         return Err(Failure::usage("no selected repository has an encryption key"));
     }
-    let keys = selected.iter().map(|(config, incarnations)| {
-        let owners = incarnations
-            .as_ref()
-            .map(|all| Vec::from_iter(all.iter().map(IncarnationKey::to_string)).join(", "));
-        format!(
-            "the data keys of {}, in repository {}",
-            owners.as_deref().unwrap_or("all clusters"),
-            config.name
-        )
-    });
     Preflight::of(cluster.as_deref().unwrap_or("any"))
-        .changes("replace", keys)
+        .changes("replace", selected.iter().map(Rotation::describe))
         .pass(
             format,
             consent,
@@ -65,19 +97,8 @@ pub async fn run(
             Unattended::Proceed,
         )?;
     let mut results = Vec::new();
-    for (config, incarnations) in selected {
-        let mut meter = Meter::new(&config.name);
-        let progress = |done: Rekeyed| meter.update(format!("{} data keys", done.changed + done.already));
-        let rekeyed = match &incarnations {
-            Some(incarnations) => rekey_only(&config, incarnations, &old_key, progress).await,
-            None => rekey(&config, &old_key, progress).await,
-        };
-        let rekeyed = rekeyed.map_err(repository_failure)?;
-        drop(meter);
-        results.push(RekeyResult {
-            repository: config.name,
-            rekeyed,
-        });
+    for rotation in &selected {
+        results.push(rotation.run(&old_key).await?);
     }
     match format {
         Format::Json => output::json(&results),
@@ -90,17 +111,16 @@ pub async fn run(
     }
 }
 
-/// Selects the incarnations (archives of one cluster name and system identifier) to rekey, or returns `None` for the
-/// whole repository. Other clusters' incarnations are skipped, because those clusters would lose access to their
-/// backups.
+/// Selects what to rekey in one repository. Other clusters' incarnations are skipped, because those clusters would lose
+/// access to their backups.
 async fn select(
     repositories: &Repositories,
     config: &RepositoryConfig,
     cluster: Option<&str>,
     local: Option<&LocalCluster>,
-) -> Result<Option<Vec<IncarnationKey>>, Failure> {
+) -> Result<Scope, Failure> {
     if cluster.is_none() && local.is_none() && repositories.incarnation.is_none() {
-        return Ok(None);
+        return Ok(Scope::WholeRepository);
     }
     let repository = Repository::open(config).await.map_err(repository_failure)?;
     let all_incarnations = repository.all_incarnations().await.map_err(repository_failure)?;
@@ -138,6 +158,15 @@ async fn select(
             Failure::refused("nothing-archived", message)
         }));
     }
+    report_skipped(config, &all_incarnations, &selected);
+    Ok(Scope::Incarnations(selected.into_iter().collect()))
+}
+
+fn report_skipped(
+    config: &RepositoryConfig,
+    all_incarnations: &[IncarnationKey],
+    selected: &BTreeSet<IncarnationKey>,
+) {
     for archive in all_incarnations
         .iter()
         .filter(|archive| !selected.contains(*archive))
@@ -148,5 +177,4 @@ async fn select(
             config.name
         );
     }
-    Ok(Some(selected.into_iter().collect()))
 }

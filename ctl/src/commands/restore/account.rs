@@ -80,9 +80,23 @@ impl Account {
             .canonicalize()
             .or_else(|_| std::path::absolute(path))
             .map_err(to_failure)?;
-        // The account must be able to enter the nearest existing parent. `os_account::scope` tests that with the
-        // account's permissions.
-        let existing_parent = resolved_path.ancestors().skip(1).find(|parent| parent.exists());
+        self.check_can_enter_parent(&resolved_path)?;
+        // Do not resolve symbolic links in the path, because their owners determine whether root may follow them.
+        let absolute = std::path::absolute(path).map_err(to_failure)?;
+        let provided = match chosen_by {
+            ChosenBy::User => managed::provide_dir(&absolute),
+            ChosenBy::Backup => managed::at_untrusted_location(&absolute, || {
+                managed::provide_dir(&absolute)?;
+                self.check_owns(&absolute)
+            }),
+        };
+        provided.map_err(to_failure)
+    }
+
+    /// Fails unless the account can enter the nearest existing parent of `path`. `os_account::scope` tests that with
+    /// the account's permissions.
+    fn check_can_enter_parent(&self, path: &Path) -> Result<(), Failure> {
+        let existing_parent = path.ancestors().skip(1).find(|parent| parent.exists());
         if let Some(parent) =
             existing_parent.filter(|parent| os_account::scope(|| parent.join(".").metadata()).is_err())
         {
@@ -96,18 +110,13 @@ impl Account {
                 hint: "Choose another directory, or change its permissions.".to_owned(),
             });
         }
-        // Do not resolve symbolic links in the path, because their owners determine whether root may follow them.
-        let absolute = std::path::absolute(path).map_err(to_failure)?;
-        let provide = || managed::provide_dir(&absolute);
-        let provided = if chosen_by == ChosenBy::Backup {
-            let is_own = |()| match absolute.metadata()?.uid() == self.0.uid.as_raw() {
-                true => Ok(()),
-                false => Err(io::ErrorKind::PermissionDenied.into()),
-            };
-            managed::at_untrusted_location(&absolute, || provide().and_then(is_own))
-        } else {
-            provide()
-        };
-        provided.map_err(to_failure)
+        Ok(())
+    }
+
+    fn check_owns(&self, path: &Path) -> io::Result<()> {
+        if path.metadata()?.uid() != self.0.uid.as_raw() {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        Ok(())
     }
 }

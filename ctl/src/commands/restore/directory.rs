@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, bytes};
 use crate::pg_tools::PostgresSection;
-use crate::preflight::{Consent, Preflight, Unattended};
+use crate::preflight::{Preflight, Unattended};
 use crate::repositories::OpenedRepository;
 use repository::{ReplayNeeds, RestorePlan, TablespaceMapping};
 use serde::Serialize;
@@ -45,10 +45,9 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
     let repositories = request.which.select(globals).await?;
     let sources = incarnation::open(&repositories, &request.target).await?;
     let planned = plan_restore(&request.target, &sources, Some(globals)).await?;
-    let opened = &planned.opened;
     let mappings = tablespaces::map_locations(&request.tablespace_map, &planned)?;
     let Some(into) = &request.into else {
-        Preflight::of_archives([opened]).print();
+        Preflight::of_archives([&planned.opened]).print();
         return preview(format, &planned, None, &mappings);
     };
     if request.consent.dry_run {
@@ -64,59 +63,115 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
         print_plan(&planned, &mappings);
     }
     let needs = check_replay(request, &planned, &mappings).await?;
-    let replaces_data = request.delta && into.join("global/pg_control").exists();
-    let preflight = describe_changes(opened, into, &mappings, replaces_data);
+    let restore = CheckedRestore {
+        request,
+        into,
+        config: &repositories.config,
+        planned,
+        mappings,
+        postgres,
+        account,
+        needs,
+        replaces_data: request.delta && into.join("global/pg_control").exists(),
+    };
     if request.consent.dry_run {
-        preflight.print();
+        restore.preflight().print();
         return Ok(());
     }
-    // The node's own directory can hold the only copy of the commits that were not archived.
-    let unattended = match planned.lacks.is_some() && is_node_directory(&postgres, into) {
-        true => Unattended::Refuse,
-        false => Unattended::Proceed,
-    };
-    let consent = Consent {
-        yes: request.consent.yes || !replaces_data,
-        ..request.consent
-    };
-    let question = format!("Replace the data in \"{}\", including its WAL?", into.display());
-    preflight.pass(format, consent, &question, unattended)?;
+    restore.confirm(format)?;
+    Box::pin(restore.execute(format)).await
+}
 
-    let server = launch::with_free_port(&request.server);
-    let restore = FileRestore {
-        config: &repositories.config,
-        planned: &planned,
-        mappings: &mappings,
-        account: account.as_ref(),
-        purpose: Purpose::Standalone(&server, &needs),
-        delta: request.delta,
-    };
-    let (into, stats) = restore.run(into).await?;
-    let major = planned.entry.server_version / 10_000;
-    let (start, connect) = start_and_connect_commands(&into, &server, &postgres, account.as_ref(), major);
-    let isolation = isolation::Report::of(&into, account.as_ref());
-    if format == Format::Json {
-        return output::json(&RestoreOutput {
+/// A restore that has passed its checks, and has changed nothing yet.
+struct CheckedRestore<'a> {
+    request: &'a DirectoryRequest,
+    into: &'a Path,
+    /// The file that lists the repository.
+    config: &'a Path,
+    planned: PreparedPlan,
+    mappings: Vec<TablespaceMapping>,
+    postgres: PostgresSection,
+    account: Option<Account>,
+    needs: ReplayNeeds,
+    /// Whether `--delta` overwrites an existing data directory.
+    replaces_data: bool,
+}
+
+impl CheckedRestore<'_> {
+    /// Lists the directories that the restore writes or replaces.
+    fn preflight(&self) -> Preflight {
+        let action = if self.replaces_data { "replace" } else { "write" };
+        let tablespaces = self
+            .mappings
+            .iter()
+            .map(|it| format!("tablespace directory {}", it.to.display()));
+        Preflight::of_archives([&self.planned.opened])
+            .change(action, format!("data directory {}", self.into.display()))
+            .changes(action, tablespaces)
+    }
+
+    /// Shows the changes, and asks for confirmation if they replace data.
+    fn confirm(&self, format: Format) -> Result<(), Failure> {
+        // The node's own directory can hold the only copy of the commits that were not archived.
+        let may_lose_commits = self.planned.lacks.is_some() && is_node_directory(&self.postgres, self.into);
+        let unattended = if may_lose_commits {
+            Unattended::Refuse
+        } else {
+            Unattended::Proceed
+        };
+        let mut consent = self.request.consent;
+        consent.yes |= !self.replaces_data;
+        let question = format!(
+            "Replace the data in \"{}\", including its WAL?",
+            self.into.display()
+        );
+        self.preflight().pass(format, consent, &question, unattended)
+    }
+
+    /// Restores the files, and prints how to start their recovery.
+    async fn execute(self, format: Format) -> Result<(), Failure> {
+        let (planned, account) = (self.planned, self.account.as_ref());
+        let server = launch::with_free_port(&self.request.server);
+        let restore = FileRestore {
+            config: self.config,
+            planned: &planned,
+            mappings: &self.mappings,
+            account,
+            purpose: Purpose::Standalone(&server, &self.needs),
+            delta: self.request.delta,
+        };
+        let (into, stats) = restore.run(self.into).await?;
+        let major = planned.entry.server_version / 10_000;
+        let (start, connect) = start_and_connect_commands(&into, &server, &self.postgres, account, major);
+        let result = RestoreOutput {
             files: stats.files,
             bytes: stats.bytes,
             kept: stats.kept_bytes,
+            isolation: isolation::Report::of(&into, account),
             into,
             plan: planned.plan,
             lacks: planned.lacks,
             start,
             connect,
-            isolation,
-            tablespaces: mappings,
-        });
+            tablespaces: self.mappings,
+        };
+        match format {
+            Format::Json => output::json(&result),
+            Format::Table => print_result(&result, &planned.opened).await,
+        }
     }
-    eprintln!("after starting the server, connect with: {connect}");
+}
+
+async fn print_result(result: &RestoreOutput, opened: &OpenedRepository) -> Result<(), Failure> {
+    eprintln!("after starting the server, connect with: {}", result.connect);
     eprintln!("until its recovery has ended, the server answers with earlier data");
-    isolation.print();
+    result.isolation.print();
     cluster_settings::print_unrestored(opened).await;
     output::line(format!(
-        "restored {} files, {}; start the recovery with: {start}",
-        stats.files,
-        bytes(stats.bytes)
+        "restored {} files, {}; start the recovery with: {}",
+        result.files,
+        bytes(result.bytes),
+        result.start
     ))
 }
 
@@ -148,21 +203,6 @@ async fn check_replay(
             hint: "Nothing was changed.".to_owned(),
         })?;
     Ok(needs)
-}
-
-fn describe_changes(
-    opened: &OpenedRepository,
-    into: &Path,
-    mappings: &[TablespaceMapping],
-    replaces_data: bool,
-) -> Preflight {
-    let action = if replaces_data { "replace" } else { "write" };
-    let tablespaces = mappings
-        .iter()
-        .map(|it| format!("tablespace directory {}", it.to.display()));
-    Preflight::of_archives([opened])
-        .change(action, format!("data directory {}", into.display()))
-        .changes(action, tablespaces)
 }
 
 fn is_node_directory(postgres: &PostgresSection, into: &Path) -> bool {

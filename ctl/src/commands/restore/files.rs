@@ -44,7 +44,7 @@ impl FileRestore<'_> {
         let into = create_destination(into)?;
         let total_bytes = mappings
             .iter()
-            .fold(planned.sizes.0, |sum, mapping| sum + mapping.bytes);
+            .fold(planned.data_dir_bytes, |sum, mapping| sum + mapping.bytes);
         let (mut display, started, mut restored_bytes) = (Progress::new("restoring"), Instant::now(), 0);
         let progress = move |added_bytes| {
             restored_bytes += added_bytes;

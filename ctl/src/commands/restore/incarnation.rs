@@ -1,4 +1,7 @@
-//! Chooses the incarnation to restore from. Each major version of a cluster has its own.
+//! Opens the repositories for a restore, and chooses the incarnation to restore from.
+//!
+//! An incarnation is the archive of one cluster name and system identifier. A major upgrade begins a new one, whose
+//! *predecessors* are the incarnations of the earlier versions.
 
 use super::request::Target;
 use crate::failure::Failure;
@@ -20,22 +23,8 @@ impl Sources {
 /// Opens the repositories, and warns of those that are unavailable. Without `--incarnation`, a target time or backup from
 /// before a major upgrade selects the old version's incarnation.
 pub(super) async fn open(repositories: &Repositories, target: &Target) -> Result<Sources, Failure> {
-    let (mut available, mut failures) = (Vec::new(), Vec::new());
-    for config in repositories.read_each()?.0 {
-        match repositories.with_repository(Some(&config.name)).open().await {
-            Ok(opened) => available.push(opened),
-            Err(failure) => failures.push((config.name, failure)),
-        }
-    }
-    let mut first = match (available.is_empty(), failures.is_empty()) {
-        (false, _) => available.remove(0),
-        (true, false) => return Err(failures.remove(0).1),
-        // This explains that none is configured.
-        (true, true) => repositories.open().await?,
-    };
-    for (name, failure) in &failures {
-        warn_unused(name, &failure.message());
-    }
+    let mut available = open_available(repositories).await?;
+    let mut first = available.remove(0);
     for other in available.extract_if(.., |it| it.incarnation_key != first.incarnation_key) {
         warn_unused(
             &other.config.name,
@@ -52,10 +41,35 @@ pub(super) async fn open(repositories: &Repositories, target: &Target) -> Result
     })
 }
 
+/// Returns the repositories that can be opened, and warns about the others. Fails unless there is at least one.
+async fn open_available(repositories: &Repositories) -> Result<Vec<OpenedRepository>, Failure> {
+    let (configs, _) = repositories.read_each()?;
+    if configs.is_empty() {
+        // The error of this call explains that no repository is configured.
+        return Ok(vec![repositories.open().await?]);
+    }
+    let (mut available, mut failures) = (Vec::new(), Vec::new());
+    for config in configs {
+        match repositories.with_repository(Some(&config.name)).open().await {
+            Ok(opened) => available.push(opened),
+            Err(failure) => failures.push((config.name, failure)),
+        }
+    }
+    if available.is_empty() {
+        let (_, first_failure) = failures.remove(0);
+        return Err(first_failure);
+    }
+    for (name, failure) in &failures {
+        warn_unused(name, &failure.message());
+    }
+    Ok(available)
+}
+
 pub(super) fn warn_unused(repository: &str, why: &dyn std::fmt::Display) {
     eprintln!("warning: repository \"{repository}\" is not used: {why}");
 }
 
+/// Switches `opened` to an earlier version's incarnation, if the target precedes a major upgrade.
 async fn select_predecessor(repositories: &Repositories, target: &Target, opened: &mut OpenedRepository) {
     let predecessor = match (&repositories.incarnation, &target.backup, &target.point) {
         (None, Some(id), _) => predecessor_with_backup(opened, id).await,
@@ -106,6 +120,7 @@ pub(super) async fn alternatives(opened: &OpenedRepository) -> Option<String> {
     })
 }
 
+/// Returns the command-line options that select the incarnation `key`.
 fn options(key: &IncarnationKey) -> String {
     format!("--cluster {} --incarnation {}", key.cluster(), key.incarnation())
 }

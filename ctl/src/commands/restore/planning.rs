@@ -27,8 +27,10 @@ pub(super) struct PreparedPlan {
     pub entry: BackupMetadata,
     /// The listing of the archived WAL from which the plan was made.
     pub wal_inventory: Inventory,
-    /// The minimum sizes in bytes: `.0` is that of the data directory, and `.1` has that of each tablespace.
-    pub sizes: (u64, Vec<Tablespace>),
+    /// The minimum size of the restored data directory.
+    pub data_dir_bytes: u64,
+    /// The backup's tablespaces, with their minimum sizes.
+    pub tablespaces: Vec<Tablespace>,
     /// The estimated cost of the restore.
     pub forecast: RestoreEstimate,
     /// What the restore may lack, if WAL that is not archived could change its result.
@@ -340,7 +342,7 @@ async fn plan_from_inventory(
     let chains = Chains::new(backups);
     let chain = chains.of(&plan.backup);
     let chain = chain.ok_or_else(|| Failure::local("a backup required by the restore plan is missing"))?;
-    let sizes = restored_sizes(&chain);
+    let (data_dir_bytes, tablespaces) = restored_sizes(&chain);
     let backup = chain.last().map(|backup| (*backup).clone());
     let backup = backup.ok_or_else(|| Failure::local("restore plan contains no backup"))?;
     let warnings = backup_warnings(target, &plan, &backup, backups, &chains);
@@ -350,7 +352,6 @@ async fn plan_from_inventory(
         .await
         .ok()
         .flatten();
-    let (data_dir_bytes, tablespaces) = &sizes;
     let total_bytes = data_dir_bytes + tablespaces.iter().map(|it| it.bytes).sum::<u64>();
     let forecast = RestoreEstimate::new(&plan, &backup, total_bytes, &wal_inventory, drill_speed.as_ref());
     Ok(PreparedPlan {
@@ -361,7 +362,8 @@ async fn plan_from_inventory(
         lacks: None,
         entry: backup,
         wal_inventory,
-        sizes,
+        data_dir_bytes,
+        tablespaces,
         forecast,
     })
 }

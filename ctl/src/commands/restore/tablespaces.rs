@@ -1,7 +1,6 @@
 //! Chooses the tablespace locations for `pgctl restore`, and checks the free disk space.
 //!
-//! `PreparedPlan::sizes` is a pair: the size of the data directory in bytes, and the backup's tablespaces. The released
-//! error IDs `no-place` and `no-room` mean "unusable location" and "not enough disk space".
+//! The released error IDs `no-place` and `no-room` mean "unusable location" and "not enough disk space".
 
 use super::files::is_over_existing;
 use super::planning::PreparedPlan;
@@ -44,7 +43,7 @@ pub(super) fn map_locations(
     remaps: &[TablespaceRemap],
     planned: &PreparedPlan,
 ) -> Result<Vec<TablespaceMapping>, Failure> {
-    repository::map_tablespaces(&planned.sizes.1, remaps).map_err(|reason| {
+    repository::map_tablespaces(&planned.tablespaces, remaps).map_err(|reason| {
         refused(
             "no-place",
             reason.to_string(),
@@ -55,7 +54,7 @@ pub(super) fn map_locations(
 
 /// Maps all tablespaces to subdirectories of `dir`.
 pub(super) fn map_under(dir: &Path, planned: &PreparedPlan) -> Result<Vec<TablespaceMapping>, Failure> {
-    let tablespaces = &planned.sizes.1;
+    let tablespaces = &planned.tablespaces;
     let remaps: Vec<TablespaceRemap> = tablespaces
         .iter()
         .map(|tablespace| TablespaceRemap::new(&tablespace.location, &dir.join(tablespace.oid.to_string())))
@@ -166,7 +165,7 @@ pub(super) fn disk_space(
     let Some(into) = into else {
         return Ok(Vec::new());
     };
-    required_space(into, planned.sizes.0, mappings).map_err(|error| Failure::local(error.to_string()))
+    required_space(into, planned.data_dir_bytes, mappings).map_err(|error| Failure::local(error.to_string()))
 }
 
 /// Returns one line of output for each tablespace.

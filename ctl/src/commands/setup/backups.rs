@@ -7,34 +7,53 @@ use crate::session::Session;
 use proto::control::Settings;
 use std::collections::BTreeMap;
 
+/// A cluster setting that `pgctl init` stores to schedule a job.
+struct Schedule {
+    key: &'static str,
+    value: &'static str,
+    /// Explains `value` to the user.
+    meaning: &'static str,
+}
+
 /// None of these jobs deletes anything.
-const SCHEDULES: [(&str, &str, &str); 4] = [
-    ("backup_schedule", "0 2 * * *", "a backup every day at 02:00 UTC"),
-    ("backup_full_every", "7", "one in seven is full"),
-    (
-        "verify_schedule",
-        "0 4 * * *",
-        "verification every day at 04:00 UTC",
-    ),
-    (
-        "drill_schedule",
-        "0 6 * * sun",
-        "a restore drill, Sundays at 06:00 UTC",
-    ),
+const SCHEDULES: [Schedule; 4] = [
+    Schedule {
+        key: "backup_schedule",
+        value: "0 2 * * *",
+        meaning: "a backup every day at 02:00 UTC",
+    },
+    Schedule {
+        key: "backup_full_every",
+        value: "7",
+        meaning: "one in seven is full",
+    },
+    Schedule {
+        key: "verify_schedule",
+        value: "0 4 * * *",
+        meaning: "verification every day at 04:00 UTC",
+    },
+    Schedule {
+        key: "drill_schedule",
+        value: "0 6 * * sun",
+        meaning: "a restore drill, Sundays at 06:00 UTC",
+    },
 ];
 
-const EXPIRATION: (&str, &str, &str) = (
-    "expire_schedule",
-    "0 3 * * *",
-    "expiration every day at 03:00 UTC",
-);
+/// Scheduled only with `--retention`.
+const EXPIRATION: Schedule = Schedule {
+    key: "expire_schedule",
+    value: "0 3 * * *",
+    meaning: "expiration every day at 03:00 UTC",
+};
 
-fn schedules(has_retention: bool) -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+fn schedules(has_retention: bool) -> impl Iterator<Item = Schedule> {
     SCHEDULES.into_iter().chain(has_retention.then_some(EXPIRATION))
 }
 
 pub(super) fn add_schedules(settings: &mut BTreeMap<String, String>, has_retention: bool) {
-    settings.extend(schedules(has_retention).map(|(key, value, _)| (key.to_owned(), value.to_owned())));
+    for schedule in schedules(has_retention) {
+        settings.insert(schedule.key.to_owned(), schedule.value.to_owned());
+    }
 }
 
 /// Takes the first backup, and returns whether it is complete. The cluster exists either way, so a failure is a warning.
@@ -55,7 +74,12 @@ pub(super) async fn take_first(session: &Session, node: &str) -> bool {
 /// `settings` are the cluster's, if it is running.
 pub(super) fn print_schedules(file: &NodeFile, settings: Option<&Settings>, has_retention: bool) {
     eprintln!("These jobs are scheduled; change them with \"pgctl config set\":");
-    for (key, initial, meaning) in schedules(has_retention) {
+    for Schedule {
+        key,
+        value: initial,
+        meaning,
+    } in schedules(has_retention)
+    {
         let setting = settings.and_then(|all| all.settings.iter().find(|it| it.key == key));
         let value = setting.map_or(initial, |it| &it.value);
         let meaning = if value == initial { meaning } else { "" };

@@ -1,4 +1,7 @@
-//! The steps of `pgctl join`.
+//! The steps of `pgctl join`, which adds this machine to a running cluster.
+//!
+//! The join token fetches the cluster secret. With that, the command fetches the *cluster record*: the cluster's
+//! settings, and the keys of `node.toml` that all nodes share. Each step is skipped if an earlier run has completed it.
 
 use super::node_file::{self, HBA, NodeFile};
 use super::{
@@ -16,11 +19,13 @@ use agent_core::view::MemberState;
 use proto::control::{AddMemberRequest, Cluster, JoinRequest, Member};
 use std::path::Path;
 
-/// Builds the `node.toml` of a node that joins `cluster`, with the files that it names.
+/// Builds the `node.toml` of a node that joins `cluster`, with the files that it names. `record` is the result
+/// of [`shared::fetch_record`], whose error is reported only after the ports have been checked.
 async fn configure_joining_node(
     options: &Options,
     member: &str,
-    (session, cluster): (&Session, &Cluster),
+    session: &Session,
+    cluster: &Cluster,
     record: &Result<Option<ClusterRecord>, Failure>,
 ) -> Result<(NodeFile, Vec<NewFile>), Failure> {
     let mut node = options.node.clone();
@@ -81,7 +86,7 @@ pub async fn join(globals: &Globals, mut args: JoinArgs) -> Result<(), Failure> 
     let record = shared::fetch_record(&cluster, &secret_file, globals.timeout).await;
     let (mut file, new_files) = match existing {
         Some(file) => file.check_belongs_to(&cluster).map(|()| (file, Vec::new()))?,
-        None => configure_joining_node(&args.options, &member, (&session, &cluster), &record).await?,
+        None => configure_joining_node(&args.options, &member, &session, &cluster, &record).await?,
     };
     check_joining_node(&file, node, &cluster, &record?.unwrap_or_default())?;
     install_with_members(&mut file, &cluster)?;

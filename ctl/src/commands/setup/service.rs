@@ -212,8 +212,17 @@ pub(super) fn start(options: &Options) -> Result<bool, Failure> {
     Ok(true)
 }
 
-/// Stops the service that uses the file `config`, if there is one. `for_good` also keeps it from starting at boot.
-pub fn stop(config: &Path, for_good: bool) -> Result<(), Failure> {
+/// Stops the service that uses the file `config`, if there is one.
+pub fn stop(config: &Path) -> Result<(), Failure> {
+    stop_with(config, &["stop"])
+}
+
+/// Like [`stop`], and also keeps the service from starting at boot.
+pub fn stop_and_disable(config: &Path) -> Result<(), Failure> {
+    stop_with(config, &["disable", "--now"])
+}
+
+fn stop_with(config: &Path, systemctl_command: &[&str]) -> Result<(), Failure> {
     let systemctl = |arguments: &[&str]| run(Command::new("systemctl").args(arguments).arg("pgctl-agent"));
     if !Path::new(SYSTEMD_RUNS).exists()
         || absolute(config)? != Path::new(DEFAULT_CONFIG)
@@ -221,12 +230,7 @@ pub fn stop(config: &Path, for_good: bool) -> Result<(), Failure> {
     {
         return Ok(());
     }
-    let stopped = systemctl(if for_good {
-        &["disable", "--now"]
-    } else {
-        &["stop"]
-    });
-    stopped
+    systemctl(systemctl_command)
         .map(drop)
         .map_err(|error| Failure::local(format!("could not stop the service: {error}")))
 }

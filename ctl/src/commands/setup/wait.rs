@@ -1,4 +1,7 @@
 //! Waits until a new node is ready, and says what its agent is waiting for.
+//!
+//! The gRPC messages keep their released names. A `Gate` is a check of `pgctl explain`: `open` means that it passed,
+//! `found` is the detail and `next` is the hint. A member's `trouble` is its current error.
 
 use super::setup_error;
 use crate::failure::Failure;
@@ -34,17 +37,77 @@ async fn obstacle(local: &Session, name: &str) -> Option<Gate> {
     }
 }
 
+/// Combines the blocked `check`, which may be empty, with the member's current error.
+fn describe_wait(check: &Gate, member: &Member) -> String {
+    match (check.found.as_str(), member.trouble.as_str()) {
+        ("", "") if !member.voter => "the node is not a voter yet".to_owned(),
+        ("", "") => "PostgreSQL is starting".to_owned(),
+        (found, trouble) if found.contains(trouble) => found.to_owned(),
+        ("", trouble) => trouble.to_owned(),
+        (found, trouble) => format!("{found}; last error: {trouble}"),
+    }
+}
+
+/// Prints why the node is not ready, without repeating the same reason at every poll.
+struct Notices {
+    started: Instant,
+    /// The reason that was printed last, and when.
+    last: Option<(String, Instant)>,
+}
+
+impl Notices {
+    fn print_if_due(&mut self, name: &str, check: &Gate, detail: &str) {
+        // A check's detail has changing figures, so its ID identifies the reason.
+        let reason = if check.id.is_empty() {
+            detail
+        } else {
+            check.id.as_str()
+        };
+        let is_due = match &self.last {
+            Some((last, printed_at)) => last != reason || printed_at.elapsed() > REPEAT_INTERVAL,
+            None => true,
+        };
+        if is_due && self.started.elapsed() > QUIET_PERIOD {
+            eprintln!("{name}: waiting: {}", limits::one_line(detail));
+            self.last = Some((reason.to_owned(), Instant::now()));
+        }
+    }
+}
+
+/// The last time at which the node made progress.
+struct LastProgress {
+    at: Instant,
+    replay_lsn: Option<String>,
+}
+
+impl LastProgress {
+    /// Copying the database and catching up count as progress, unless there is an error. So does replaying WAL.
+    fn observe(&mut self, member: &Member) {
+        let is_working = member.trouble.is_empty()
+            && matches!(member.state(), Some(MemberState::Busy | MemberState::CatchingUp));
+        let replay_lsn = member.replay_lsn.clone().filter(|_| member.voter);
+        let has_replayed = replay_lsn.is_some() && replay_lsn != self.replay_lsn;
+        if is_working || has_replayed {
+            self.at = Instant::now();
+            self.replay_lsn = replay_lsn;
+        }
+    }
+}
+
 /// Waits until `is_ready` holds for the status from `session`. `local` reaches the node's own agent. Copying the
-/// database has no time limit. A member's `trouble` field is its current error.
+/// database has no time limit.
 pub(super) async fn until_ready(
     session: &Session,
     local: &Session,
     name: &str,
     is_ready: impl Fn(&Cluster, &Member) -> bool,
 ) -> Result<(), Failure> {
-    let (mut last_progress_at, mut last_replayed) = (Instant::now(), None);
     let started = Instant::now();
-    let mut printed: Option<(String, Instant)> = None;
+    let mut last_progress = LastProgress {
+        at: started,
+        replay_lsn: None,
+    };
+    let mut notices = Notices { started, last: None };
     loop {
         let cluster = session.cluster().await.unwrap_or_default();
         let member = cluster.members.iter().find(|member| member.name == name);
@@ -52,31 +115,12 @@ pub(super) async fn until_ready(
             return Ok(());
         }
         let member = member.cloned().unwrap_or_default();
-        let Gate { id, found, next, .. } = obstacle(local, name).await.unwrap_or_default();
-        let detail = match (found.as_str(), member.trouble.as_str()) {
-            ("", "") if !member.voter => "the node is not a voter yet".to_owned(),
-            ("", "") => "PostgreSQL is starting".to_owned(),
-            (found, trouble) if found.contains(trouble) => found.to_owned(),
-            ("", trouble) => trouble.to_owned(),
-            (found, trouble) => format!("{found}; last error: {trouble}"),
-        };
-        let key = if id.is_empty() { detail.clone() } else { id };
-        if started.elapsed() > QUIET_PERIOD
-            && printed
-                .as_ref()
-                .is_none_or(|(last, at)| *last != key || at.elapsed() > REPEAT_INTERVAL)
-        {
-            eprintln!("{name}: waiting: {}", limits::one_line(&detail));
-            printed = Some((key, Instant::now()));
-        }
-        // Copying the database and catching up count as progress, unless there is an error. So does replaying WAL.
-        let is_working = member.trouble.is_empty()
-            && matches!(member.state(), Some(MemberState::Busy | MemberState::CatchingUp));
-        let replayed = member.replay_lsn.filter(|_| member.voter);
-        if is_working || (replayed.is_some() && replayed != last_replayed) {
-            (last_replayed, last_progress_at) = (replayed, Instant::now());
-        }
-        if last_progress_at.elapsed() > STALL_TIMEOUT {
+        let check = obstacle(local, name).await.unwrap_or_default();
+        let detail = describe_wait(&check, &member);
+        notices.print_if_due(name, &check, &detail);
+        last_progress.observe(&member);
+        if last_progress.at.elapsed() > STALL_TIMEOUT {
+            let next = &check.next;
             let hint =
                 format!("{next} The agent keeps trying. See \"sudo pgctl logs\", then repeat the command.");
             return Err(setup_error(

@@ -55,33 +55,40 @@ pub async fn run(format: Format, repositories: &Repositories) -> Result<(), Fail
     let archived = archived(&wal_inventory, &opened.backups().await?);
     match format {
         Format::Json => output::json(&archived)?,
-        Format::Table => {
-            let rows = archived.timelines.iter().map(|range| {
-                vec![
-                    range.timeline.to_string(),
-                    range.first.clone(),
-                    range.last.clone(),
-                    range.segments.to_string(),
-                ]
-            });
-            output::table(&["TIMELINE", "FIRST", "LAST", "SEGMENTS"], rows)?;
-            output::line(format!("{} stored", bytes(archived.stored_bytes)))?;
-            let time = |ms: Option<i64>| or_dash(ms.and_then(|ms| u64::try_from(ms).ok()).map(utc));
-            for gap in &archived.holes {
-                output::line(format!(
-                    "MISSING {} to {} ({} segments), previous segment archived: {}, next: {}",
-                    gap.first,
-                    gap.last,
-                    gap.segments,
-                    time(gap.after_ms),
-                    time(gap.before_ms)
-                ))?;
-                if let Some(why) = &gap.given_up {
-                    output::line(format!("        {why}"))?;
-                }
-            }
+        Format::Table => print(&archived)?,
+    }
+    reject_gaps(&archived)
+}
+
+fn print(archived: &ArchiveSummary) -> Result<(), Failure> {
+    let rows = archived.timelines.iter().map(|range| {
+        vec![
+            range.timeline.to_string(),
+            range.first.clone(),
+            range.last.clone(),
+            range.segments.to_string(),
+        ]
+    });
+    output::table(&["TIMELINE", "FIRST", "LAST", "SEGMENTS"], rows)?;
+    output::line(format!("{} stored", bytes(archived.stored_bytes)))?;
+    let time = |ms: Option<i64>| or_dash(ms.and_then(|ms| u64::try_from(ms).ok()).map(utc));
+    for gap in &archived.holes {
+        output::line(format!(
+            "MISSING {} to {} ({} segments), previous segment archived: {}, next: {}",
+            gap.first,
+            gap.last,
+            gap.segments,
+            time(gap.after_ms),
+            time(gap.before_ms)
+        ))?;
+        if let Some(why) = &gap.given_up {
+            output::line(format!("        {why}"))?;
         }
     }
+    Ok(())
+}
+
+fn reject_gaps(archived: &ArchiveSummary) -> Result<(), Failure> {
     if archived.holes.is_empty() {
         Ok(())
     } else {

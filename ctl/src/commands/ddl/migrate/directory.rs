@@ -1,4 +1,8 @@
-//! Finds the tool of a migration directory, and its version table.
+//! Finds the migration tool (such as Flyway) for which a directory was written, and decides where its files are
+//! recorded.
+//!
+//! pgctl's own history, the table `pgctl.migrations`, is always available. The tool's *version table* may be maintained
+//! too. A `Series` is the directory's files, matched with these records.
 
 use super::super::files;
 use super::super::records::{self, Records};
@@ -8,6 +12,7 @@ use crate::output::escape_control;
 use ddl::migrate::layout::{Directory, Tree};
 use ddl::migrate::{Error, Series, Tool, VersionTable};
 
+/// Reads the files of the directory. Fails if none of them is a migration.
 pub fn tree(args: &Args) -> Result<Tree, Failure> {
     let invalid =
         |reason: &dyn std::fmt::Display| Failure::usage(format!("{}: {reason}", args.directory.display()));
@@ -18,7 +23,8 @@ pub fn tree(args: &Args) -> Result<Tree, Failure> {
     }
 }
 
-/// Reads the directory as its tool does. `--tool none` selects only the record. Without `records`, it goes by the files.
+/// Interprets the files as their tool does. `--tool none` affects only where they are recorded. If several tools fit
+/// the files, the version tables in `records` decide.
 pub fn read(args: &Args, tree: &Tree, records: Option<&Records>) -> Result<Directory, Failure> {
     let is_in_use = |tool: Tool| {
         records
@@ -40,6 +46,7 @@ pub fn tables(args: &Args, directory: &Directory) -> Vec<String> {
     names
 }
 
+/// Returns the value of `--table`, qualified with the first schema of `--search-path` if it names none.
 fn requested_table(args: &Args) -> Option<String> {
     let name = args.table.as_ref()?;
     let is_qualified = !ddl::migrate::split_name(name).0.is_empty();
@@ -49,6 +56,7 @@ fn requested_table(args: &Args) -> Option<String> {
     })
 }
 
+/// Returns the version table of `tool`, or `None` if the tool has none.
 pub fn table_of(args: &Args, tool: Tool, records: &Records) -> Option<VersionTable> {
     let default = records::default_table(tool, args.search_path.as_ref())?;
     records.table(&requested_table(args).unwrap_or(default))
@@ -64,15 +72,13 @@ pub fn series(args: &Args, directory: &Directory, records: &Records) -> Result<S
         if args.tool.is_some() || args.table.is_some() {
             return args.tool != Some(Tool::None);
         }
-        // A directory stays with the record that it has. Release 0.5.0 maintained the tables of four tools only.
-        if matches!(
-            tool,
-            Tool::GolangMigrate | Tool::Goose | Tool::Sqlx | Tool::Dbmate
-        ) {
+        // A directory stays with the record that it has.
+        if was_always_maintained(tool) {
             return tool.owns(table) || without_table.is_new();
         }
         let is_adopted = series_with(Some(table)).is_ok_and(|it| it.has_history());
-        is_adopted || without_table.select(|state| !state.is_pending()).is_empty()
+        let all_are_pending = || without_table.select(|state| !state.is_pending()).is_empty();
+        is_adopted || all_are_pending()
     };
     match table_of(args, tool, records).filter(uses_table) {
         Some(table) => Ok(series_with(Some(&table))?),
@@ -81,6 +87,15 @@ pub fn series(args: &Args, directory: &Directory, records: &Records) -> Result<S
         )),
         None => Ok(without_table),
     }
+}
+
+/// Release 0.5.0 maintained the version tables of these tools only. It recorded other tools' files in the history
+/// alone.
+fn was_always_maintained(tool: Tool) -> bool {
+    matches!(
+        tool,
+        Tool::GolangMigrate | Tool::Goose | Tool::Sqlx | Tool::Dbmate
+    )
 }
 
 /// Reports the tool, and the files that it ignores.

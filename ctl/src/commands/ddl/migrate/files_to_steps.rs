@@ -1,4 +1,7 @@
-//! Plans the files of `pgctl ddl migrate`. Nobody uses the tables that this invocation has created.
+//! Converts the files of `pgctl ddl migrate` into the steps of a rollout (a schema change that the agents execute).
+//!
+//! The plans assume that no application uses the tables that this invocation has created, so changes to them need no
+//! safer form. In a database that was empty, several files run as a *batch*: one rollout with one step for each file.
 
 use super::super::records::{self, Records};
 use super::super::{apply, planning, stored_statements};
@@ -8,21 +11,26 @@ use crate::output::escape_control;
 use ddl::catalog::Catalog;
 use ddl::lint::Options;
 use ddl::migrate::{Migration, Series};
-use ddl::plan::{PlanOptions, Planner, Step, append_record, single_transaction};
+use ddl::plan::{PlanError, PlanOptions, Planner, Step, append_record, single_transaction};
 use proto::rollout::SchemaReply;
 use std::collections::BTreeSet;
 
-/// The room for everything in a batch other than the steps of its files.
+/// The bytes reserved for everything in a batch other than the steps of its files.
 const RESERVED_BYTES: usize = 4096;
-/// The room for the settings that each step of a batch gets later.
+/// The bytes reserved for the settings that each step of a batch gets later.
 const SETTINGS_BYTES: usize = 200;
 
-/// The database before the first file.
+/// The steps of one file, or the errors in its statements.
+type FilePlan = Result<Vec<Step>, Vec<PlanError>>;
+
+/// The state of the database before this invocation ran its first file.
 #[derive(Clone)]
 pub(super) struct Origin {
     /// The tables and views, without those of extensions.
     pub tables: BTreeSet<String>,
+    /// Whether no file was recorded as applied.
     pub was_new: bool,
+    /// Whether, in addition, it had no table other than the version table.
     is_empty: bool,
     major_version: u16,
 }
@@ -83,16 +91,41 @@ impl Run<'_> {
 
     /// Plans and prints the files' steps. Each file's first is a placeholder, so that the numbers match its rollout's.
     pub(super) fn plan(&self, schema: SchemaReply, migrations: &[&Migration]) -> Result<Vec<Step>, Failure> {
+        let planned = self.plan_each(schema, migrations)?;
+        let mut all = Vec::new();
+        for (migration, steps) in migrations.iter().zip(planned) {
+            let mut steps = steps.map_err(planning::report_errors)?;
+            stored_statements::check_size(&steps)?;
+            if self.started_empty() {
+                steps.iter_mut().for_each(|step| step.findings.clear());
+            }
+            steps.insert(
+                0,
+                records::step(vec!["(check that the file is pending)".to_owned()], Vec::new()),
+            );
+            eprintln!("{}:", escape_control(&migration.file.name));
+            apply::print_plan(&steps);
+            all.extend(steps);
+        }
+        Ok(all)
+    }
+
+    fn started_empty(&self) -> bool {
+        self.origin.as_ref().is_some_and(|it| it.is_empty)
+    }
+
+    /// Plans each file against the schema that the files before it leave.
+    fn plan_each(&self, schema: SchemaReply, migrations: &[&Migration]) -> Result<Vec<FilePlan>, Failure> {
         let (texts, lint) = self.scripts(migrations, planning::major_version(&schema));
         let (origin, search_path) = (self.origin.clone(), self.args.search_path.clone());
-        let is_empty = origin.as_ref().is_some_and(|it| it.is_empty);
+        let is_empty = self.started_empty();
         // A file that has failed among others gets its real steps, and with them its real error.
         let prefers_single_step = is_empty && !self.runs_alone;
         let options = PlanOptions {
             lint,
             as_written: self.args.as_written || is_empty,
         };
-        let planned = planning::with_large_stack(move || {
+        planning::with_large_stack(move || {
             let mut catalog = planning::catalog(&schema, search_path.as_ref());
             if let Some(origin) = &origin {
                 origin.mark_new_tables(&mut catalog);
@@ -106,23 +139,7 @@ impl Run<'_> {
                 planned
             };
             Vec::from_iter(texts.iter().map(plan))
-        })?;
-        let mut all = Vec::new();
-        for (migration, steps) in migrations.iter().zip(planned) {
-            let mut steps = steps.map_err(planning::report_errors)?;
-            stored_statements::shrink(&steps)?;
-            if is_empty {
-                steps.iter_mut().for_each(|step| step.findings.clear());
-            }
-            steps.insert(
-                0,
-                records::step(vec!["(check that the file is pending)".to_owned()], Vec::new()),
-            );
-            eprintln!("{}:", escape_control(&migration.file.name));
-            apply::print_plan(&steps);
-            all.extend(steps);
-        }
-        Ok(all)
+        })
     }
 
     /// Returns the step that checks the records, and one for each of the leading files that fit into a batch.

@@ -1,5 +1,9 @@
 //! Decides which parts of a cluster record a rebuilt cluster gets, and lists the others. It does no I/O.
 //!
+//! The *cluster record* is the copy of a cluster's configuration in its repository. It has the cluster settings, and
+//! the *shared keys*: those of `node.toml` that are the same on all nodes. An *objection* is the reason to omit one of
+//! them.
+//!
 //! A shared key is restored only if it is known to be safe: a new key is listed until it is handled here.
 
 use super::super::repositories;
@@ -93,7 +97,9 @@ impl Selection {
             self.filter_server_value(key, &mut shared, machine.has_file);
             match self.objection(key, &shared, is_authenticated, machine) {
                 Some(reason) => self.omit(key, reason),
-                None => drop(self.config.insert(key.clone(), shared)),
+                None => {
+                    self.config.insert(key.clone(), shared);
+                }
             }
         }
         if self.mode == Mode::Replace {
@@ -114,7 +120,9 @@ impl Selection {
             }
             match self.setting_objection(&key, &value, has_file) {
                 Some(reason) => self.omit(format!("{key} = {}", redact::setting(&key, &value)), reason),
-                None => drop(self.initial.state.settings.insert(key, value)),
+                None => {
+                    self.initial.state.settings.insert(key, value);
+                }
             }
         }
     }
@@ -229,11 +237,13 @@ impl Selection {
             .files
             .iter()
             .find(|(path, file)| file.is_none() && !(machine.has_file)(path));
+        let lacks_secret = has_placeholder(&shared.value.to_string());
+        // The first matching rule decides.
         let reason = match key {
-            _ if is_server_key(key) && !has_placeholder(&shared.value.to_string()) => return None,
+            _ if is_server_key(key) && !lacks_secret => return None,
             _ if self.mode == Mode::Clone => CLONE,
             "fencing.devices" => OLD_MACHINES,
-            _ if has_placeholder(&shared.value.to_string()) => NO_SECRETS,
+            _ if lacks_secret => NO_SECRETS,
             "address.primary" if addresses.all(machine.is_in_subnet) => return None,
             "address.primary" => "no interface of this machine is in its subnet",
             _ if !is_authenticated => {

@@ -1,4 +1,8 @@
-//! Gives a cluster that replaces a lost one the repositories that its cluster record lists.
+//! Gives a cluster that replaces a lost one the repositories that the lost cluster used.
+//!
+//! They are listed in the *cluster record*, the copy of a cluster's configuration that its agents store in each
+//! repository. The *source* is the repository given with `--from-repository`. An *entry* is one element of
+//! `[[archive.repositories]]` in `node.toml`.
 
 use super::super::source::{Source, UNNAMED};
 use super::Configuration;
@@ -14,7 +18,7 @@ use toml::Value;
 
 impl Configuration {
     /// Configures the source repository under its former name, and the cluster's other repositories if they can be
-    /// opened. An unusable one would stop all archiving.
+    /// opened. An unusable one would stop all archiving. `to_the_end` is set if the restore has no recovery target.
     pub(super) async fn add_repositories(
         &mut self,
         source: &Source,
@@ -26,6 +30,7 @@ impl Configuration {
         let position = others
             .iter()
             .position(|entry| recorded_id(&record, entry) == Some(source.opened.repository.id()));
+        let source_is_copy = position.is_none();
         let former = (!others.is_empty()).then(|| others.remove(position.unwrap_or(0)));
         if former.is_none() && source.entry.get("retention").is_none() {
             self.selection.omit(
@@ -34,7 +39,7 @@ impl Configuration {
             );
         }
         // The original of such a copy may still exist, and have more WAL.
-        if position.is_none()
+        if source_is_copy
             && let Some(former) = &former
             && let Some(original) = open_directory(former, source).await
         {
@@ -51,13 +56,8 @@ impl Configuration {
                     usable.push(entry);
                 }
                 Err(failure) => {
-                    let mut reason = failure.message();
-                    match open_directory(&entry, source).await {
-                        Some(repository) => self.compare(source, &repository, to_the_end).await?,
-                        None => reason += "; it was not checked for newer WAL",
-                    }
-                    self.selection
-                        .omit(format!("repository \"{}\"", name_of(&entry)), reason);
+                    self.omit_unusable(source, &entry, failure.message(), to_the_end)
+                        .await?
                 }
             }
         }
@@ -67,6 +67,24 @@ impl Configuration {
             .iter()
             .chain(source.record().map(|record| &record.cluster_id));
         self.selection.initial.former_cluster_ids = former_ids.cloned().collect();
+        Ok(())
+    }
+
+    /// Lists the repository of `entry` as not restored. If it is a readable directory, it is still checked for newer
+    /// WAL.
+    async fn omit_unusable(
+        &mut self,
+        source: &Source,
+        entry: &Value,
+        mut reason: String,
+        to_the_end: bool,
+    ) -> Result<(), Failure> {
+        match open_directory(entry, source).await {
+            Some(repository) => self.compare(source, &repository, to_the_end).await?,
+            None => reason += "; it was not checked for newer WAL",
+        }
+        self.selection
+            .omit(format!("repository \"{}\"", name_of(entry)), reason);
         Ok(())
     }
 
@@ -92,7 +110,8 @@ impl Configuration {
                 return Ok(());
             }
         };
-        if to_the_end && archived.written_ms.keys().max().copied() > source.last_segment {
+        let last_segment = archived.written_ms.keys().max().copied();
+        if to_the_end && last_segment > source.last_segment {
             return Err(Failure::Refused {
                 id: "repository-ahead".to_owned(),
                 message: format!("the cluster's repository \"{name}\" has newer WAL than the specified one"),
