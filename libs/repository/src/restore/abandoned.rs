@@ -188,7 +188,7 @@ impl BranchSearch<'_, '_> {
             let found = locate(self.read, backups, inventory, &in_history, progress)
                 .await
                 .map_err(unreadable)?;
-            let history_has_name = found.is_some_and(|(location, _)| location.at.is_some());
+            let history_has_name = found.is_some_and(|found| found.location.at.is_some());
             if !history_has_name {
                 return Ok(Some(TimelineNote::Abandoned { timeline }));
             }

@@ -95,7 +95,7 @@ pub(crate) fn check(
     if let Some(pid) = process_using(data_dir) {
         return Err(DestinationError::InUse { pid });
     }
-    reject_links(data_dir, &data_dir.join(tablespaces::PG_TBLSPC))?;
+    reject_links(data_dir, Some(data_dir))?;
     check_tablespaces(data_dir, mappings)?;
     match read_system_id(data_dir)? {
         Some(found) if found == system_id => Ok(()),
@@ -246,8 +246,7 @@ fn check_tablespaces(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<
             }
             .into());
         }
-        // The empty path matches no directory, so no link is allowed anywhere in a tablespace.
-        reject_links(&mapping.to, Path::new(""))?;
+        reject_links(&mapping.to, None)?;
     }
     Ok(())
 }
@@ -284,9 +283,11 @@ fn find_process_by_cwd(predicate: impl Fn(&Path) -> bool) -> Option<i32> {
     })
 }
 
-/// Rejects symbolic links, except directly in `allowed`, so that the restore cannot write or remove files outside the
-/// directory.
-fn reject_links(dir: &Path, allowed: &Path) -> Result<(), DestinationError> {
+/// Rejects symbolic and hard links below `dir`, so that the restore cannot write or remove files outside the directory.
+/// `data_dir` is the data directory that contains `dir`, or `None` within a tablespace, where no link is allowed.
+fn reject_links(dir: &Path, data_dir: Option<&Path>) -> Result<(), DestinationError> {
+    let holds_tablespace_links =
+        data_dir.is_some_and(|data_dir| dir == data_dir.join(tablespaces::PG_TBLSPC));
     let failed = FileError::at(dir);
     for entry in fs::read_dir(dir).map_err(failed)? {
         let entry = entry.map_err(failed)?;
@@ -294,17 +295,15 @@ fn reject_links(dir: &Path, allowed: &Path) -> Result<(), DestinationError> {
             continue;
         }
         let kind = entry.file_type().map_err(failed)?;
-        if kind.is_symlink() && dir != allowed {
+        if kind.is_symlink() && !holds_tablespace_links {
             return Err(DestinationError::Symlink(entry.path()));
         }
         if kind.is_dir() {
-            reject_links(&entry.path(), allowed)?;
+            reject_links(&entry.path(), data_dir)?;
         }
         // An interrupted recovery leaves links to prefetched segments, which a restore only deletes.
-        if kind.is_file()
-            && entry.metadata().map_err(failed)?.nlink() > 1
-            && !is_in_wal_dir(&entry.path(), allowed.parent())
-        {
+        let has_other_link = kind.is_file() && entry.metadata().map_err(failed)?.nlink() > 1;
+        if has_other_link && !is_in_wal_dir(&entry.path(), data_dir) {
             return Err(DestinationError::HardLink(entry.path()));
         }
     }

@@ -3,6 +3,9 @@
 //! `DROP DATABASE` is not transactional: it marks the database invalid and removes its files before it commits. So a
 //! target shortly before that commit, such as the statement's time in the server log, restores a database that cannot be
 //! used.
+//!
+//! The check has two passes. `Suspects` reads backward from the target, to find how early an unfinished drop can have
+//! begun. `DropSearch` then reads forward from there, and follows each drop through its WAL records.
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
@@ -75,45 +78,76 @@ fn dbase_drop(server_version: u32) -> (u8, u8) {
     (RM_DBASE_ID, info)
 }
 
-/// Finds the transactions that may be dropping a database at the target, and began before the visited records. Those may
-/// come in any order.
+/// Tracks the transactions that may be dropping a database at the target, and began before the visited records. The
+/// records may come in any order.
 #[derive(Default)]
 struct Suspects {
-    /// The transactions that are in every snapshot, once there is one.
-    open: Option<BTreeSet<u32>>,
-    /// The transactions that have ended, or changed something other than a shared catalog.
-    innocent: BTreeSet<u32>,
+    /// The transactions that are running in every snapshot record. `None` until there is such a record.
+    always_running: Option<BTreeSet<u32>>,
+    /// The transactions that are no unfinished drop: they have ended, or changed something other than a shared catalog.
+    ruled_out: BTreeSet<u32>,
+    /// The number of checkpoint records.
     checkpoints: u32,
 }
 
 impl Suspects {
     fn visit(&mut self, record: &[u8], server_version: u32) {
-        self.checkpoints += u32::from(record_type(record) == Some(CHECKPOINT));
-        let is_local = changed_relation(record, server_version).is_some_and(|it| it.database != 0);
-        let is_heap_change = record_type(record).is_some_and(|(rmid, _)| rmid == RM_HEAP_ID);
-        let writer = xid(record).filter(|_| is_local && is_heap_change);
-        self.innocent.extend(ended_transaction(record).or(writer));
-        if let Some(running) = Snapshot::parse(record).and_then(|it| it.running) {
-            let open = self.open.get_or_insert_with(|| running.iter().copied().collect());
-            open.retain(|xid| running.contains(xid));
+        if record_type(record) == Some(CHECKPOINT) {
+            self.checkpoints += 1;
+        }
+        if let Some(ended) = ended_transaction(record) {
+            self.ruled_out.insert(ended);
+        } else if changes_unshared_table(record, server_version) {
+            self.ruled_out.extend(xid(record));
+        }
+        if let Some(running) = running_transactions(record) {
+            let suspects = self
+                .always_running
+                .get_or_insert_with(|| running.iter().copied().collect());
+            suspects.retain(|xid| running.contains(xid));
         }
     }
 
+    /// Drops the suspects that are ruled out, and returns whether a drop may have begun before the visited records.
     fn may_have_begun_earlier(&mut self) -> bool {
-        if let Some(open) = &mut self.open {
-            open.retain(|xid| !self.innocent.contains(xid));
-            self.innocent.clear();
+        if let Some(suspects) = &mut self.always_running {
+            suspects.retain(|xid| !self.ruled_out.contains(xid));
+            self.ruled_out.clear();
         }
-        self.checkpoints <= CHECKPOINTS_WITHIN_DROP && self.open.as_ref().is_none_or(|it| !it.is_empty())
+        let may_have_suspect = self
+            .always_running
+            .as_ref()
+            .is_none_or(|suspects| !suspects.is_empty());
+        may_have_suspect && self.checkpoints <= CHECKPOINTS_WITHIN_DROP
     }
 }
 
-/// A drop marks the database's row in place, deletes it at once, waits for a checkpoint, and then removes the files.
+/// Returns whether the record changes a table that is not a shared catalog. Shared catalogs have the database OID 0.
+fn changes_unshared_table(record: &[u8], server_version: u32) -> bool {
+    let is_heap_change = record_type(record).is_some_and(|(rmid, _)| rmid == RM_HEAP_ID);
+    is_heap_change && changed_relation(record, server_version).is_some_and(|it| it.database != 0)
+}
+
+/// Returns the running transactions, if the record is a snapshot that lists them.
+fn running_transactions(record: &[u8]) -> Option<Vec<u32>> {
+    Snapshot::parse(record)?.running
+}
+
+/// Follows drops through the WAL. A drop writes these records, in this order:
+///
+/// 1. An in-place update of `pg_database`, which marks the database invalid. Older servers omit it.
+/// 2. The deletion of that row, immediately afterward. The transaction is then in `deleting`.
+/// 3. After a checkpoint, the removal of the files. The transaction is then in `dropping`.
+/// 4. The commit.
+///
+/// The search continues after the target, because only the later records show that an update belongs to a drop.
 struct DropSearch {
+    /// The last record that recovery replays.
     last_record: Lsn,
     server_version: u32,
     /// The position by which an update before the target has been followed by its deletion, if at all.
     deletion_due: Lsn,
+    /// The position of the record that was visited last.
     previous: Option<Lsn>,
     /// The record before the last in-place update of a shared catalog, if recovery replays that. Vacuum writes them too.
     before_update: Option<Lsn>,
@@ -158,6 +192,7 @@ impl DropSearch {
     fn track_drops(&mut self, at: Lsn, kind: (u8, u8), xid: u32, record: &[u8]) {
         let is_replayed = at <= self.last_record;
         let previous = self.previous.replace(at);
+        // The target that would avoid this record. `None` if recovery stops before the record anyway.
         let stop_before_record = if is_replayed { previous } else { None };
         let shared_catalog = changed_relation(record, self.server_version).filter(|it| it.database == 0);
         // ALTER DATABASE SET TABLESPACE also removes files, but after its commit and without a transaction ID.
@@ -173,7 +208,7 @@ impl DropSearch {
             if let Some(before_first_effect) = self.deleting.remove(&xid).or(stop_before_record) {
                 self.dropping.insert(xid, before_first_effect);
             }
-        } else if let Some(running) = Snapshot::parse(record).and_then(|it| it.running) {
+        } else if let Some(running) = running_transactions(record) {
             // A crash ends a transaction without a record.
             self.deleting.retain(|xid, _| running.contains(xid));
         } else if let Some(ended) = ended_transaction(record) {

@@ -1,5 +1,8 @@
-//! Checks that a recovery can pause at its target. PostgreSQL pauses only a server that accepts queries, and otherwise
-//! promotes it. Queries need a complete snapshot, which a transaction with over 64 subtransactions prevents while it is open.
+//! Checks that a recovery can pause at its target.
+//!
+//! PostgreSQL pauses only a server that accepts queries, and otherwise promotes it. Queries need a complete snapshot of
+//! the running transactions. The snapshots in the WAL are incomplete (overflowed) while a transaction with more than 64
+//! subtransactions is open.
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::format::layout::IncarnationKey;
@@ -31,27 +34,36 @@ pub async fn check_pause(
     let history = History::new(&read, &|_| (), inventory, plan.timeline);
     let replayed = plan.start..=plan.last_replayed(backup);
     let mut standby = Standby::default();
-    let visit = |at: Lsn, record: &[u8]| (replayed.contains(&at) && standby.opens_at(record)).then_some(());
+    let visit = |at: Lsn, record: &[u8]| {
+        (replayed.contains(&at) && standby.accepts_queries_after(record)).then_some(())
+    };
     let segments = history.index_of(*replayed.start())..history.index_of(*replayed.end()) + 1;
-    let opened = history.scan(segments, visit).await;
-    match opened.map_err(|error| PlanError::UnreadableWal(error.to_string()))? {
-        None if standby.awaits_xids_before.is_some() => Err(PlanError::CannotPause(backup.id.clone())),
-        _ => Ok(()),
+    let scanned = history.scan(segments, visit).await;
+    let accepts_queries = scanned
+        .map_err(|error| PlanError::UnreadableWal(error.to_string()))?
+        .is_some();
+    let saw_incomplete_snapshot = standby.awaits_xids_before.is_some();
+    if saw_incomplete_snapshot && !accepts_queries {
+        return Err(PlanError::CannotPause(backup.id.clone()));
     }
+    Ok(())
 }
 
-/// Follows PostgreSQL's `ProcArrayApplyRecoveryInfo`.
+/// Simulates when a recovering server starts to accept queries. Follows PostgreSQL's `ProcArrayApplyRecoveryInfo`.
 #[derive(Default)]
 struct Standby {
-    /// The next transaction ID in the first snapshot, if that was incomplete.
+    /// The next transaction ID in the first snapshot, if that was incomplete. Once all earlier transactions have ended,
+    /// the server accepts queries even without a complete snapshot.
     awaits_xids_before: Option<u32>,
 }
 
 impl Standby {
-    fn opens_at(&mut self, record: &[u8]) -> bool {
+    /// Processes the next record. Returns whether the server accepts queries after replaying it.
+    fn accepts_queries_after(&mut self, record: &[u8]) -> bool {
         let Some(snapshot) = Snapshot::parse(record) else {
             return record_type(record) == Some(SHUTDOWN_CHECKPOINT);
         };
+        // Transaction IDs wrap around, so they are compared by their difference.
         let have_ended = |next: u32| snapshot.oldest_xid.wrapping_sub(next).cast_signed() >= 0;
         if !snapshot.has_overflowed || self.awaits_xids_before.is_some_and(have_ended) {
             return true;
@@ -71,7 +83,7 @@ mod tests {
         let opens_at = |snapshots: &[(u32, bool, u32)]| {
             let mut standby = Standby::default();
             let mut records = snapshots.iter().map(|it| snapshot_record(it.0, it.1, it.2));
-            records.position(|record| standby.opens_at(&record))
+            records.position(|record| standby.accepts_queries_after(&record))
         };
         assert_eq!(opens_at(&[(7, false, 90)]), Some(0));
         assert_eq!(opens_at(&[(7, true, 90), (89, true, 200)]), None);

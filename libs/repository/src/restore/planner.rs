@@ -1,5 +1,9 @@
 //! Plans a restore from one repository: chooses the timeline, resolves the target to a WAL record, and only then chooses
 //! the backup. The server is given that record's LSN, so it cannot stop anywhere else.
+//!
+//! This module reads WAL, through `stop_search` for a time or an LSN and through `target_search` for a transaction or a
+//! restore point. `restore_plan` makes the decisions that need no WAL. A plan's `reach` is the last segment before any
+//! gap in the archive, and the `Inventory` lists the archived segments and timeline histories.
 
 use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
 use crate::error::Error;
@@ -12,7 +16,7 @@ use crate::restore::restore_plan::{
     RecoveryTarget, RestorePlan, RestoreRequest, TargetLocation, plan_with_location,
 };
 use crate::restore::stop_search::{Commit, History, Search, Side, TargetRecord};
-use crate::restore::target_search::{ReadSegment, locate};
+use crate::restore::target_search::{LocatedTarget, ReadSegment, locate};
 use crate::restore::timeline_choice::TimelineNote;
 use crate::retention::RestoreWindow;
 use crate::timestamp::{format_micros, show_briefly};
@@ -172,6 +176,7 @@ struct WindowStart {
 }
 
 impl WindowTimes {
+    /// Adjusts the start time of `window`, and sets the time of its last commit.
     pub async fn read(
         &mut self,
         repository: &Repository,
@@ -185,7 +190,7 @@ impl WindowTimes {
             let commit = history.last_commit_in(Lsn(0)..window.from_lsn).await;
             self.start = commit.ok().map(|commit| WindowStart {
                 lsn: window.from_lsn,
-                previous_commit_us: commit.map(|(_, micros)| micros),
+                previous_commit_us: commit.map(|commit| commit.time_us),
             });
         }
         if let Some(micros) = self.start.and_then(|start| start.previous_commit_us) {
@@ -193,7 +198,7 @@ impl WindowTimes {
         }
         if let Some(last) = Segment::parse(&window.to) {
             let commit = history.last_commit(window.from_lsn, last.number(history.segment_bytes()));
-            window.last_commit_us = commit.await.map(|(_, micros)| micros);
+            window.last_commit_us = commit.await.map(|commit| commit.time_us);
         }
     }
 }
@@ -256,7 +261,7 @@ pub(crate) async fn plan_reading(
         .await;
     Ok(RestorePlan {
         timeline_note,
-        last_commit_us: last_commit.map(|(_, time)| time),
+        last_commit_us: last_commit.map(|commit| commit.time_us),
         ..plan
     })
 }
@@ -293,7 +298,11 @@ impl Planner<'_, '_> {
     ) -> Result<RestorePlan, PlanError> {
         let found = locate(read, self.backups, self.inventory, &self.request, progress).await;
         let found = found.map_err(|error| PlanError::SearchFailed(error.to_string()))?;
-        let Some((TargetLocation { at: Some(at), .. }, later_use)) = found else {
+        let Some(LocatedTarget {
+            location: TargetLocation { at: Some(at), .. },
+            later_use,
+        }) = found
+        else {
             self.plan_unresolved(self.request.target)?;
             return Err(PlanError::TargetNotFound);
         };
@@ -312,24 +321,31 @@ impl Planner<'_, '_> {
         self.plan_to(target).await
     }
 
-    async fn plan_time(&self, time: i64) -> Result<RestorePlan, PlanError> {
-        let likely = self
+    /// Returns the start of the newest backup that ended by `time`. The search for that time begins there.
+    fn likely_position_before(&self, time: i64) -> Lsn {
+        let backup = self
             .backups
             .iter()
             .rfind(|it| it.ended_ms <= time / 1_000 && it.can_reach(self.inventory, self.timeline));
-        let guess = likely.map_or(Lsn(0), |it| it.start);
+        backup.map_or(Lsn(0), |it| it.start)
+    }
+
+    /// Plans a recovery that stops before the first commit after `time`, in Unix microseconds.
+    async fn plan_time(&self, time: i64) -> Result<RestorePlan, PlanError> {
+        let guess = self.likely_position_before(time);
+        // An exclusive target also leaves out the commits at exactly that time.
         let until = time.saturating_sub(i64::from(self.request.exclusive));
         let search = self.history.find_time(until, guess).await?;
         // Concurrent commits with earlier times can follow the one with the latest.
-        let last_commit = search.last_commit.map(|(at, _)| at).unwrap_or_default();
+        let last_commit = search.last_commit.map(|commit| commit.at).unwrap_or_default();
         let refusal = match self.plan_found(time, search).await {
-            Err(refusal)
-                if refusal.may_be_recent() || matches!(refusal, PlanError::NoEarlierCommit { .. }) =>
-            {
-                refusal
-            }
-            planned => return planned,
+            Ok(plan) => return Ok(plan),
+            Err(refusal) => refusal,
         };
+        let lacks_commit = refusal.may_be_recent() || matches!(refusal, PlanError::NoEarlierCommit { .. });
+        if !lacks_commit {
+            return Err(refusal);
+        }
         // No later commit is reachable, but the exact time of a commit names it.
         let exact = self
             .history
@@ -342,6 +358,7 @@ impl Planner<'_, '_> {
         }
     }
 
+    /// Turns the result of the search for `time` into a plan, or explains why that time is no possible target.
     async fn plan_found(&self, time: i64, search: Search) -> Result<RestorePlan, PlanError> {
         let Search { target, last_commit } = search;
         let Some(target) = target else {
@@ -373,21 +390,23 @@ impl Planner<'_, '_> {
 
     /// Names the last archived commit as a target, if a recovery can stop there.
     fn suggest(&self, last_commit: Option<Commit>) -> String {
-        let is_possible = |(at, _): &Commit| self.plan_unresolved(&RecoveryTarget::Lsn(*at)).is_ok();
-        let Some((at, time)) = last_commit.filter(is_possible) else {
+        let is_possible = |commit: &Commit| self.plan_unresolved(&RecoveryTarget::Lsn(commit.at)).is_ok();
+        let Some(Commit { at, time_us }) = last_commit.filter(is_possible) else {
             return "Omit the target to recover all archived WAL.".to_owned();
         };
-        let timeline = match self.request.timeline.is_some() || self.inventory.has_wal_outside(self.timeline)
-        {
-            true => format!(" --timeline {}", self.timeline),
-            false => String::new(),
+        let needs_timeline = self.request.timeline.is_some() || self.inventory.has_wal_outside(self.timeline);
+        let timeline = if needs_timeline {
+            format!(" --timeline {}", self.timeline)
+        } else {
+            String::new()
         };
         format!(
             "To recover up to the last archived commit, of {}, use --to-lsn {at}{timeline} as the target.",
-            format_micros(time)
+            format_micros(time_us)
         )
     }
 
+    /// Chooses the backup for a target that is resolved to a record.
     async fn plan_to(&self, target: TargetRecord) -> Result<RestorePlan, PlanError> {
         let location = TargetLocation {
             timeline: self.inventory.timeline_of(target.stop.last_record, self.timeline),

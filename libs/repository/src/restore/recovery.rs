@@ -1,52 +1,31 @@
-//! Serves archived WAL to a restored server according to its recovery plan, which is stored in its data directory. The
-//! server's `restore_command` uses this module through `recovery_reader`.
-//!
-//! `RecoveryPlan::fetch` reads a file from the repository, and decides what it means if the file is missing.
-//! `RecoveryPlan::validate_segment` then checks a segment for damaged records and forbidden tablespace locations.
+//! Decides which archived WAL files a restored server gets, and fetches them. The decisions come from a
+//! `RecoveryPlan`, which the restore stores in the data directory. The server's `restore_command` uses this module
+//! through `recovery_reader`. The submodule `validation` checks each fetched segment before the server gets it.
 //!
 //! Invariant: a file is reported as missing only if the plan allows it. PostgreSQL takes a missing file for the end of
 //! the archive, and would be promoted without the rest of its WAL.
 //!
-//! Segments are identified by timeline and number. The plan's `reach` is such a pair: the last segment that recovery
-//! can reach without a gap (a hole) in the archive. The serialized names of `RecoveryPlan` are a stored format.
+//! Terms:
+//! * A segment is identified by its timeline and its *number*, which is its start LSN divided by the segment size.
+//! * The plan's *reach* is the last segment that recovery can reach without a gap in the archive.
+//! * A *fork segment* contains a timeline switch. The old and the new timeline each have a copy, and the copies are
+//!   equal up to the switch. If the copy that recovery needs is missing or damaged, the other one is served instead.
+//!
+//! The serialized names of `RecoveryPlan` are a stored format.
 
-use crate::error::{Error, Refusal};
+mod validation;
+
+use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::restore::recovery_reader::Content;
 use crate::restore::restore_plan::{RecoveryTarget, RestorePlan};
-use crate::restore::tablespace_records::{
-    CreatedTablespace, TablespaceScan, is_tablespace_creation, parse_split_record, scan_continuation,
-    scan_segment,
-};
-use crate::restore::tablespaces;
 use crate::wal::FetchedWal;
 use crate::wal::inventory::{Inventory, SegmentRange};
-use crate::wal::wal_check::{OpenRecord, WalDamage, check_and_visit_records, check_continuation};
 use crate::wal::wal_name::{Segment, WalName};
-use crate::wal::wal_records::RecordReader;
 use pg_formats::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
-use std::path::Path;
 
-/// A file in the data directory that remembers the record at the end of the most recently served segment, if that
-/// record continues in the next segment.
-pub(super) const OPEN_RECORD_FILE: &str = "pgctl.open-record";
-
-/// The expensive part of [`RecoveryPlan::validate_segment`], which depends only on the segment and can be done in
-/// advance.
-pub(super) struct SegmentScan {
-    /// The tablespaces that the segment creates.
-    tablespace_scan: TablespaceScan,
-    /// The record that continues in the next segment, if any, or the damage found in the segment.
-    records: Result<Option<OpenRecord>, WalDamage>,
-}
-
-impl SegmentScan {
-    pub(super) fn is_intact(&self) -> bool {
-        self.records.is_ok()
-    }
-}
+pub(super) use validation::{OPEN_RECORD_FILE, SegmentScan};
 
 /// The part of a restore plan that determines which WAL a recovering server gets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,10 +64,11 @@ pub struct RecoveryPlan {
     pub ends: Vec<(TimelineId, Lsn)>,
 }
 
-/// Locates a segment that contains a fork on the fork's other timeline. Both are the same up to the fork.
+/// The copy of a fork segment on another timeline, which replaces the copy on the target timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForkSegment {
     pub number: u64,
+    /// The timeline that has archived the copy.
     pub timeline: TimelineId,
     /// The fork position. WAL from here on belongs to the other timeline.
     pub end: Lsn,
@@ -98,15 +78,17 @@ impl ForkSegment {
     /// Finds a substitute for the first segment that `plan` cannot reach, if that belongs to the target timeline. That
     /// timeline may have no archived segment at all.
     fn after_reach(plan: &RestorePlan, inventory: &Inventory) -> Option<ForkSegment> {
-        let number = plan.reach_at.1 + 1;
+        let (_, reach_number) = plan.reach_at;
+        let number = reach_number + 1;
         if !plan.spans.iter().any(|span| span.contains(plan.timeline, number)) {
             return None;
         }
+        let in_child = inventory.fork_segment_copy(plan.timeline, number);
         let in_parent = match plan.target {
             RecoveryTarget::Latest => inventory.parent_of_first_segment(plan.timeline, number),
             _ => None,
         };
-        let (timeline, end) = inventory.fork_segment_copy(plan.timeline, number).or(in_parent)?;
+        let (timeline, end) = in_child.or(in_parent)?;
         Some(ForkSegment {
             number,
             timeline,
@@ -135,20 +117,20 @@ impl RecoveryPlan {
         incarnation: &IncarnationKey,
         inventory: &Inventory,
     ) -> RecoveryPlan {
-        let ancestors = inventory
-            .histories
-            .get(&plan.timeline)
-            .map(|history| history.switches.iter().map(|switch| switch.timeline));
-        let timelines = ancestors.into_iter().flatten().chain([plan.timeline]);
+        let mut timelines = Vec::new();
+        if let Some(history) = inventory.histories.get(&plan.timeline) {
+            timelines.extend(history.switches.iter().map(|switch| switch.timeline));
+        }
+        timelines.push(plan.timeline);
         // Timelines can predate the archive. The server needs no ancestor's history file.
-        let timelines = timelines.filter(|timeline| inventory.histories.contains_key(timeline));
+        timelines.retain(|timeline| inventory.histories.contains_key(timeline));
         let switches = inventory.histories.values().flat_map(|history| &history.switches);
         RecoveryPlan {
             repository_id: repository.id().to_owned(),
             cluster: incarnation.cluster().to_owned(),
             incarnation: incarnation.incarnation().to_owned(),
             segment_bytes: inventory.segment_bytes,
-            timelines: timelines.collect(),
+            timelines,
             spans: plan.spans.clone(),
             reach: plan.reach_at,
             has_wal_after_gap: !plan.holes.is_empty(),
@@ -176,7 +158,7 @@ impl RecoveryPlan {
         if absence == Absence::OutsideHistory {
             return Ok(None);
         }
-        let incarnation = IncarnationKey::from_parts(&self.cluster, &self.incarnation);
+        let incarnation = self.incarnation_key();
         match repository.get_wal(&incarnation, name).await {
             Ok(fetched) => Ok(Some(fetched)),
             Err(error) if error.is_missing() && absence == Absence::EndOfArchive => {
@@ -191,20 +173,21 @@ impl RecoveryPlan {
         }
     }
 
-    /// Fetches the fork segment from the other timeline, and zeroes everything after the fork.
+    /// Fetches the other timeline's copy of the fork segment `name`, and zeroes everything after the fork. Returns
+    /// `None` if the plan has no such copy for `name`.
     async fn fetch_fork_segment(
         &self,
         repository: &Repository,
         incarnation: &IncarnationKey,
         name: WalName,
     ) -> Result<Option<FetchedWal>, Error> {
-        let segment_bytes = self.segment_bytes.max(1);
+        let segment_bytes = self.segment_size();
         let (WalName::Segment(segment), Some(copy)) = (name, self.fork_copy) else {
             return Ok(None);
         };
         // Only the segment after `reach`, on the target timeline, has such a copy.
         let target_timeline = self.spans.last().map(|span| span.timeline);
-        if Some(segment.timeline) != target_timeline || segment.number(segment_bytes) != copy.number {
+        if Some(segment.timeline) != target_timeline || self.number_of(segment) != copy.number {
             return Ok(None);
         }
         let other_segment = Segment::numbered(copy.timeline, copy.number, segment_bytes);
@@ -212,139 +195,25 @@ impl RecoveryPlan {
             .get_wal(incarnation, WalName::Segment(other_segment))
             .await?;
         let valid_bytes = usize::try_from(copy.end.0 % segment_bytes).unwrap_or(usize::MAX);
-        fetched
-            .content
-            .iter_mut()
-            .skip(valid_bytes)
-            .for_each(|byte| *byte = 0);
+        if let Some(after_fork) = fetched.content.get_mut(valid_bytes..) {
+            after_fork.fill(0);
+        }
         Ok(Some(fetched))
     }
 
-    /// Finds the tablespaces that a segment creates, and checks its records without regard to the previous segment.
-    pub(super) fn scan(&self, segment: Segment, content: &[u8]) -> SegmentScan {
-        let (start, mut has_creation) = (segment.start(self.segment_bytes.max(1)), false);
-        let records = check_and_visit_records(start, content, None, |header| {
-            has_creation |= is_tablespace_creation(header);
-        });
-        // A second pass is rare. It is also needed after damage, which ends the first but may precede the WAL in use.
-        let tablespace_scan = match has_creation || records.is_err() {
-            true => scan_segment(content),
-            false => scan_continuation(&mut RecordReader::new(content)),
-        };
-        SegmentScan {
-            tablespace_scan,
-            records,
-        }
+    fn incarnation_key(&self) -> IncarnationKey {
+        IncarnationKey::from_parts(&self.cluster, &self.incarnation)
     }
 
-    /// Rejects a segment whose replay in the data directory `data_dir` would create a tablespace in a forbidden
-    /// location. Call this only when the server requests the segment, because earlier WAL can change the result.
-    ///
-    /// # Errors
-    /// Returns [`Error::Refused`] if the location is forbidden, or if damaged WAL would end the recovery early.
-    pub(super) async fn validate_segment(
-        &self,
-        repository: &Repository,
-        segment: Segment,
-        content: &Content,
-        scan: &SegmentScan,
-        data_dir: &Path,
-    ) -> Result<(), Error> {
-        self.reject_damage(segment, content, scan.records.clone(), data_dir)?;
-        let mut created = scan.tablespace_scan.created.clone();
-        if let Some(beginning) = &scan.tablespace_scan.cut_off {
-            created.extend(self.read_split_creation(repository, segment, beginning).await?);
-        }
-        for tablespace in created {
-            tablespaces::check_replayed_creation(
-                data_dir,
-                tablespace.oid,
-                &tablespace.location,
-                self.throw_away,
-            )
-            .map_err(|why| Error::refused(segment, why))?;
-        }
-        Ok(())
+    fn segment_size(&self) -> u64 {
+        self.segment_bytes.max(1)
     }
 
-    /// Parses a tablespace creation that has its `beginning` in `segment`, and its end in the next one.
-    async fn read_split_creation(
-        &self,
-        repository: &Repository,
-        segment: Segment,
-        beginning: &[u8],
-    ) -> Result<Option<CreatedTablespace>, Error> {
-        let segment_bytes = self.segment_bytes.max(1);
-        let next = Segment::numbered(segment.timeline, segment.number(segment_bytes) + 1, segment_bytes);
-        let incarnation = IncarnationKey::from_parts(&self.cluster, &self.incarnation);
-        match repository.get_wal(&incarnation, WalName::Segment(next)).await {
-            Ok(next) => Ok(parse_split_record(beginning, &next.content)),
-            // Either recovery never reaches the end of the record, or the next segment was not archived and comes from
-            // the old data directory, whose tablespaces were set aside together with it.
-            Err(error) if error.is_missing() => Ok(None),
-            Err(error) => Err(error),
-        }
+    fn number_of(&self, segment: Segment) -> u64 {
+        segment.number(self.segment_size())
     }
 
-    /// Rejects a segment with damaged records in a recovery without a target. With a target, PostgreSQL itself fails if
-    /// the WAL ends before it.
-    fn reject_damage(
-        &self,
-        segment: Segment,
-        content: &Content,
-        records: Result<Option<OpenRecord>, WalDamage>,
-        data_dir: &Path,
-    ) -> Result<(), Error> {
-        let segment_bytes = self.segment_bytes.max(1);
-        let number = segment.number(segment_bytes);
-        // A fork segment is exempt too, because its end was zeroed on purpose.
-        if !self.to_the_end || self.fork_copy.is_some_and(|copy| copy.number == number) {
-            return Ok(());
-        }
-        let path = data_dir.join(OPEN_RECORD_FILE);
-        let open_record = self.load_open_record(&path, number);
-        let head = |limit| {
-            content
-                .head(limit)
-                .map_err(Error::file("read prefetched WAL in", data_dir))
-        };
-        match check_continuation(segment.start(segment_bytes), head, open_record, records)? {
-            // The segment is intact, and no record continues in the next one.
-            Ok(None) => Ok(()),
-            Err(damage) if self.is_unread(segment, damage.at) => Ok(()),
-            Ok(Some(open)) => {
-                // Store the unfinished record for the check of the next segment.
-                let json = serde_json::json!((segment.timeline, open)).to_string();
-                os_account::write(&path, json).map_err(Error::file("write", &path))
-            }
-            Err(damage) => Err(Error::refused(segment, Refusal::DamagedWal(damage))),
-        }
-    }
-
-    /// Returns the unfinished record from the file `path`, if the plan reads the segment before `number` from that
-    /// record's timeline.
-    fn load_open_record(&self, path: &Path, number: u64) -> Option<OpenRecord> {
-        let json = os_account::read(path).ok()?;
-        let (timeline, open) = serde_json::from_slice::<(TimelineId, OpenRecord)>(&json).ok()?;
-        self.replays(timeline, number.saturating_sub(1)).then_some(open)
-    }
-
-    /// Returns whether the server does not read `segment` at `at`: before the backup's start, or after the timeline's
-    /// end.
-    fn is_unread(&self, segment: Segment, at: Lsn) -> bool {
-        if self.start.is_some_and(|start| at < start) {
-            return true;
-        }
-        // A fork counts only in the last segment, because a timeline can continue after a fork, for example after an
-        // in-place restore.
-        let is_last = segment.number(self.segment_bytes.max(1)) >= self.reach.1;
-        is_last
-            && self
-                .ends
-                .iter()
-                .any(|&(timeline, end)| timeline == segment.timeline && end <= at)
-    }
-
+    /// Returns whether the segment is in one of the ranges to replay.
     fn replays(&self, timeline: TimelineId, number: u64) -> bool {
         self.spans.iter().any(|span| span.contains(timeline, number))
     }
@@ -352,7 +221,8 @@ impl RecoveryPlan {
     /// Returns whether a missing `segment` marks the regular end of this recovery.
     #[must_use]
     pub fn ends_before(&self, segment: Segment) -> bool {
-        segment.timeline == self.reach.0 && self.absence_of_segment(segment) == Absence::EndOfArchive
+        let (reach_timeline, _) = self.reach;
+        segment.timeline == reach_timeline && self.absence_of_segment(segment) == Absence::EndOfArchive
     }
 
     /// Returns up to `limit` segments that recovery will request after `segment`, among those archived when the plan
@@ -360,31 +230,32 @@ impl RecoveryPlan {
     #[must_use]
     pub fn next_segments(&self, segment: Segment, limit: usize) -> Vec<Segment> {
         let (reach_timeline, reach_number) = self.reach;
-        let number = segment.number(self.segment_bytes.max(1));
-        let contains_segment = |span: &SegmentRange| span.contains(segment.timeline, number);
-        let Some(current_span) = self.spans.iter().position(contains_segment) else {
+        let number = self.number_of(segment);
+        let (Some(current_span), Some(reach_span)) = (
+            self.span_index(segment.timeline, number),
+            self.span_index(reach_timeline, reach_number),
+        ) else {
             return Vec::new();
         };
-        // List the segments from the span of `segment` up to `reach`, without `segment` and those before it.
-        let last_span = self
-            .spans
-            .iter()
-            .position(|span| span.contains(reach_timeline, reach_number));
-        let reachable_spans = self.spans.iter().take(last_span.map_or(0, |last| last + 1));
-        reachable_spans
-            .skip(current_span)
-            .flat_map(|span| {
-                let last = if span.timeline == reach_timeline {
-                    reach_number
-                } else {
-                    span.last
-                };
-                (span.first..=last).map(|next| (span.timeline, next))
-            })
-            .filter(|(next_timeline, next)| *next_timeline != segment.timeline || *next > number)
-            .take(limit)
-            .map(|(next_timeline, next)| Segment::numbered(next_timeline, next, self.segment_bytes.max(1)))
-            .collect()
+        let mut segments = Vec::new();
+        for span in self.spans.iter().take(reach_span + 1).skip(current_span) {
+            let mut remaining = *span;
+            if span.timeline == segment.timeline {
+                remaining.first = span.first.max(number.saturating_add(1));
+            }
+            if span.timeline == reach_timeline {
+                remaining.last = reach_number;
+            }
+            for next in (remaining.first..=remaining.last).take(limit - segments.len()) {
+                segments.push(Segment::numbered(span.timeline, next, self.segment_size()));
+            }
+        }
+        segments
+    }
+
+    /// Returns the position in `spans` of the range that contains the segment.
+    fn span_index(&self, timeline: TimelineId, number: u64) -> Option<usize> {
+        self.spans.iter().position(|span| span.contains(timeline, number))
     }
 
     /// Returns what it means if the repository does not have the file `name`.
@@ -401,15 +272,15 @@ impl RecoveryPlan {
     }
 
     fn absence_of_segment(&self, segment: Segment) -> Absence {
-        let number = segment.number(self.segment_bytes.max(1));
+        let number = self.number_of(segment);
         if !self.replays(segment.timeline, number) {
             return Absence::OutsideHistory;
         }
         let (reach_timeline, reach_number) = self.reach;
-        if number <= reach_number {
-            Absence::Unexpected
-        } else if segment.timeline < reach_timeline || self.has_wal_after_gap {
-            // More WAL follows, so ending here would lose it.
+        let was_archived = number <= reach_number;
+        // Ending the recovery here would lose that WAL.
+        let more_wal_follows = segment.timeline < reach_timeline || self.has_wal_after_gap;
+        if was_archived || more_wal_follows {
             Absence::Unexpected
         } else {
             Absence::EndOfArchive

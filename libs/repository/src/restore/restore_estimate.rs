@@ -76,7 +76,7 @@ pub struct EstimatedTimes {
 }
 
 impl RestoreEstimate {
-    /// Estimates a plan that restores `bytes` from the backup `entry`.
+    /// Estimates a plan that restores `bytes` from `backup`.
     #[must_use]
     pub fn new(
         plan: &RestorePlan,
@@ -85,39 +85,12 @@ impl RestoreEstimate {
         inventory: &Inventory,
         speed: Option<&DrillSpeed>,
     ) -> RestoreEstimate {
-        // Find the last segment that recovery replays, and the time up to which commits are included.
-        let (first_segment, last_reachable) = (inventory.segment_number(backup.start), plan.reach_at.1);
-        // `target_at` is the LSN of a target transaction or restore point, if a search of the archive found it.
-        let (last, until_ms) = match &plan.target {
-            RecoveryTarget::Latest => (last_reachable, plan.reach_ms),
-            RecoveryTarget::Immediate => (inventory.segment_number(backup.stop), Some(backup.ended_ms)),
-            RecoveryTarget::Lsn(lsn) => {
-                let last = inventory.segment_number(*lsn);
-                // Everything archived before the target's segment is certain to be included.
-                let previous = last
-                    .checked_sub(1)
-                    .and_then(|previous| archived_at_ms(plan, inventory, previous));
-                (last, previous)
-            }
-            RecoveryTarget::Time(us) => {
-                // Recovery ends in the first segment that was archived at or after the target time.
-                let at = &us.div_euclid(1_000);
-                let covers_target =
-                    |number: &u64| archived_at_ms(plan, inventory, *number).is_some_and(|ms| ms >= *at);
-                (
-                    (first_segment..=last_reachable)
-                        .find(covers_target)
-                        .unwrap_or(last_reachable),
-                    Some(*at),
-                )
-            }
-            RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) => (
-                plan.target_at
-                    .map_or(last_reachable, |at| inventory.segment_number(at)),
-                None,
-            ),
-        };
-        let last = last.clamp(first_segment, last_reachable.max(first_segment));
+        let first_segment = inventory.segment_number(backup.start);
+        let (_, last_reachable) = plan.reach_at;
+        let end = RecoveryEnd::estimate(plan, backup, inventory);
+        let last = end
+            .segment
+            .clamp(first_segment, last_reachable.max(first_segment));
         let segments = last - first_segment + 1;
         // The last segment that is certain to be replayed. The segments after it may be left out.
         let last_certain_segment = match (&plan.target, plan.target_at) {
@@ -135,7 +108,7 @@ impl RestoreEstimate {
                 drill: speed.id.clone(),
                 node: speed.node.clone(),
             }),
-            until_ms,
+            until_ms: end.until_ms,
             segments_left_out: last_reachable.saturating_sub(last_certain_segment),
             archived_until_ms: plan.reach_ms,
             target: plan.target.clone(),
@@ -184,6 +157,55 @@ impl RestoreEstimate {
             self.segments_left_out
         ));
         line
+    }
+}
+
+/// Where a recovery is expected to end.
+struct RecoveryEnd {
+    /// The number of the last segment that it replays.
+    segment: u64,
+    /// The time up to which commits are included, in Unix milliseconds, if known.
+    until_ms: Option<i64>,
+}
+
+impl RecoveryEnd {
+    fn estimate(plan: &RestorePlan, backup: &BackupMetadata, inventory: &Inventory) -> RecoveryEnd {
+        let (_, last_reachable) = plan.reach_at;
+        match &plan.target {
+            RecoveryTarget::Latest => RecoveryEnd {
+                segment: last_reachable,
+                until_ms: plan.reach_ms,
+            },
+            RecoveryTarget::Immediate => RecoveryEnd {
+                segment: inventory.segment_number(backup.stop),
+                until_ms: Some(backup.ended_ms),
+            },
+            RecoveryTarget::Lsn(lsn) => {
+                let segment = inventory.segment_number(*lsn);
+                // Everything archived before the target's segment is certain to be included.
+                let previous = segment.checked_sub(1);
+                let until_ms = previous.and_then(|previous| archived_at_ms(plan, inventory, previous));
+                RecoveryEnd { segment, until_ms }
+            }
+            RecoveryTarget::Time(us) => {
+                // Recovery ends in the first segment that was archived at or after the target time.
+                let target_ms = us.div_euclid(1_000);
+                let covers_target =
+                    |number: &u64| archived_at_ms(plan, inventory, *number).is_some_and(|ms| ms >= target_ms);
+                let mut reachable = inventory.segment_number(backup.start)..=last_reachable;
+                RecoveryEnd {
+                    segment: reachable.find(covers_target).unwrap_or(last_reachable),
+                    until_ms: Some(target_ms),
+                }
+            }
+            // `target_at` is the LSN of the transaction or restore point, if a search of the archive found it.
+            RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) => RecoveryEnd {
+                segment: plan
+                    .target_at
+                    .map_or(last_reachable, |at| inventory.segment_number(at)),
+                until_ms: None,
+            },
+        }
     }
 }
 

@@ -132,6 +132,7 @@ pub(crate) fn plan_with_location(
     }
 }
 
+/// Plans a restore from the backup `chosen`.
 fn plan_from(
     backups: &[BackupMetadata],
     inventory: &Inventory,
@@ -139,17 +140,7 @@ fn plan_from(
     location: Option<TargetLocation>,
     chosen: &BackupMetadata,
 ) -> Result<RestorePlan, PlanError> {
-    // The backups that it is based on and the WAL that it needs must all exist.
-    if chain(backups, &chosen.id).is_none() {
-        return Err(PlanError::BrokenChain(chosen.id.clone()));
-    }
-    if let Some(gap) = chosen.missing_wal(inventory).first() {
-        return Err(PlanError::Incomplete {
-            id: chosen.id.clone(),
-            first: gap.first.clone(),
-            last: gap.last.clone(),
-        });
-    }
+    check_complete(backups, inventory, chosen)?;
     // Find the WAL that leads from the backup to the end of the timeline, and how far it extends without a gap.
     let timeline = request
         .timeline
@@ -166,39 +157,61 @@ fn plan_from(
     let spans = inventory
         .recovery_ranges(start_timeline, chosen.start, timeline)
         .ok_or_else(not_in_history)?;
+    let first_segment = inventory.segment_number(chosen.start);
     let reach_at = inventory
         .last_reachable_segment(&spans)
         .ok_or_else(|| PlanError::Incomplete {
             id: chosen.id.clone(),
-            first: inventory.segment_name(start_timeline, inventory.segment_number(chosen.start)),
-            last: inventory.segment_name(start_timeline, inventory.segment_number(chosen.start)),
+            first: inventory.segment_name(start_timeline, first_segment),
+            last: inventory.segment_name(start_timeline, first_segment),
         })?;
+    let (reach_timeline, reach_number) = reach_at;
     let holes = gaps_in_ranges(inventory, &spans);
+    let found_at = location.and_then(|location| location.at);
+    let is_xid_or_name = matches!(request.target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_));
     let plan = RestorePlan {
         backup: chosen.id.clone(),
         start: chosen.start,
         target: request.target.clone(),
-        target_at: location
-            .and_then(|location| location.at)
-            .filter(|_| matches!(request.target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_))),
+        target_at: if is_xid_or_name { found_at } else { None },
         exclusive: request.exclusive,
         stop: None,
         timeline,
         timeline_note: None,
-        reach: inventory.segment_name(reach_at.0, reach_at.1),
+        reach: inventory.segment_name(reach_timeline, reach_number),
         reach_at,
         reach_ms: inventory.written_ms.get(&reach_at).copied(),
         last_commit_us: None,
         later_use: None,
-        segments: reach_at.1 + 1 - inventory.segment_number(chosen.start),
+        segments: reach_number + 1 - first_segment,
         spans,
         holes,
     };
-    check_target_reachable(&plan, inventory, location.and_then(|location| location.at))?;
-    Ok(match (request.timeline, location) {
-        (Some(_), None) => plan,
-        _ => narrow_to_target_timeline(plan, inventory, chosen, location),
-    })
+    check_target_reachable(&plan, inventory, found_at)?;
+    // Only a search of the WAL can override the timeline that the operator has chosen.
+    if request.timeline.is_some() && location.is_none() {
+        return Ok(plan);
+    }
+    Ok(narrow_to_target_timeline(plan, inventory, chosen, location))
+}
+
+/// Checks that the backups on which `chosen` is based and the WAL that it needs all exist.
+fn check_complete(
+    backups: &[BackupMetadata],
+    inventory: &Inventory,
+    chosen: &BackupMetadata,
+) -> Result<(), PlanError> {
+    if chain(backups, &chosen.id).is_none() {
+        return Err(PlanError::BrokenChain(chosen.id.clone()));
+    }
+    if let Some(gap) = chosen.missing_wal(inventory).first() {
+        return Err(PlanError::Incomplete {
+            id: chosen.id.clone(),
+            first: gap.first.clone(),
+            last: gap.last.clone(),
+        });
+    }
+    Ok(())
 }
 
 /// Rejects a plan whose recovery would end before its target, which is at `found_at` if a search has found it.

@@ -2,6 +2,9 @@
 //!
 //! A server that root restored runs under an account that has neither the repository's key nor its credentials. The
 //! copy has the same repository ID, so the same [`RecoveryPlan`] applies: a missing segment still stops the recovery.
+//!
+//! In that plan, `reach` is the last segment before any gap. The fork segment (`fork_copy`) directly follows it,
+//! contains a timeline switch, and is read from the other timeline.
 
 use crate::config::RepositoryConfig;
 use crate::error::Error;
@@ -28,6 +31,14 @@ const CONCURRENCY: usize = 3;
 const READ_AHEAD_BYTES: u64 = 128 << 20;
 /// Number of segments that are copied after the one with the target. Records span segments, and the server reads ahead.
 const MARGIN_SEGMENTS: usize = 2;
+
+/// How far the copying of segments has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    BeforeTarget,
+    /// The segment with the target has been found, and this many segments remain to be copied.
+    Margin(usize),
+}
 
 impl RecoveryPlan {
     /// Copies all timeline histories, and the segments up to `target`, into the empty directory of `destination`.
@@ -80,41 +91,28 @@ impl RecoveryPlan {
         consistent_lsn: Lsn,
         local: &LocalCopy,
     ) -> Result<u64, Error> {
-        let depth = read_ahead_depth(READ_AHEAD_BYTES, self.segment_bytes);
         let mut read_ahead = ReadAhead::<FetchedWal, Error>::default();
         let mut copied = 0;
-        // `None` until the target is found, and then the rest of the margin.
-        let mut remaining: Option<usize> = None;
+        let mut phase = Phase::BeforeTarget;
         let mut storing = VecDeque::new();
         for segment in self.segments() {
-            if remaining == Some(0) {
+            if phase == Phase::Margin(0) {
                 break;
             }
-            let started = read_ahead.take(WalName::Segment(segment));
-            read_ahead.advance(&self.next_segments(segment, depth), |name| {
-                let (plan, source) = (self.clone(), source.clone());
-                async move { Ok(plan.fetch(&source, name).await?.map(Arc::new)) }
-            });
-            let fetched = match prefetched(started).await {
-                None => self
-                    .fetch(source, WalName::Segment(segment))
-                    .await
-                    .map(|file| file.map(Arc::new)),
-                file => Ok(file),
-            };
-            let file = match fetched {
+            let file = match self.fetch_reading_ahead(source, segment, &mut read_ahead).await {
                 Ok(Some(file)) => file,
                 Ok(None) => continue,
                 // Damage after the target must not prevent the restore.
-                Err(Error::Missing { .. } | Error::Damaged { .. }) if remaining.is_some() => break,
+                Err(Error::Missing { .. } | Error::Damaged { .. }) if phase != Phase::BeforeTarget => break,
                 Err(error) => return Err(error),
             };
             let start = segment.start(self.segment_bytes.max(1));
-            remaining = match remaining {
-                Some(count) => Some(count - 1),
-                None => {
-                    contains_target(&file.content, start, target, consistent_lsn).then_some(MARGIN_SEGMENTS)
+            phase = match phase {
+                Phase::Margin(remaining) => Phase::Margin(remaining - 1),
+                Phase::BeforeTarget if contains_target(&file.content, start, target, consistent_lsn) => {
+                    Phase::Margin(MARGIN_SEGMENTS)
                 }
+                Phase::BeforeTarget => Phase::BeforeTarget,
             };
             let key = local.incarnation.segment(segment);
             storing.push_back(local.spawn_store(key, WalName::Segment(segment), file));
@@ -129,6 +127,26 @@ impl RecoveryPlan {
             join_task(task).await?;
         }
         Ok(copied)
+    }
+
+    /// Returns `segment` like [`RecoveryPlan::fetch`], and starts to fetch the segments after it.
+    async fn fetch_reading_ahead(
+        &self,
+        source: &Repository,
+        segment: Segment,
+        read_ahead: &mut ReadAhead<FetchedWal, Error>,
+    ) -> Result<Option<Arc<FetchedWal>>, Error> {
+        let depth = read_ahead_depth(READ_AHEAD_BYTES, self.segment_bytes);
+        let started = read_ahead.take(WalName::Segment(segment));
+        read_ahead.advance(&self.next_segments(segment, depth), |name| {
+            let (plan, source) = (self.clone(), source.clone());
+            async move { Ok(plan.fetch(&source, name).await?.map(Arc::new)) }
+        });
+        if let Some(file) = prefetched(started).await {
+            return Ok(Some(file));
+        }
+        let fetched = self.fetch(source, WalName::Segment(segment)).await?;
+        Ok(fetched.map(Arc::new))
     }
 
     /// Returns the segments before any gap in replay order, and the fork segment if the archive ends with it.

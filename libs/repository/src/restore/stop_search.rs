@@ -2,6 +2,9 @@
 //!
 //! A time is compared only with the times in commit records. Those ascend within a timeline, apart from concurrent
 //! commits, so a bisection finds the segment at which reading begins. No other clock affects the result.
+//!
+//! `History` lists the archived segments that a recovery along the timeline would replay. A segment's *index* is its
+//! position in that list, whereas its *number* is its start LSN divided by the segment size.
 
 use crate::error::Error;
 use crate::restore::plan_error::PlanError;
@@ -15,7 +18,7 @@ use agent_core::cluster::StopPoint;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use pg_formats::{Lsn, TimelineId};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 /// The number of segments in which the last commit is sought.
 const LAST_COMMIT_SEGMENTS: usize = 4;
@@ -27,7 +30,7 @@ pub(crate) struct History<'a, 'r> {
     inventory: &'a Inventory,
     /// The timeline and number of each segment, in replay order. There may be gaps.
     segments: Vec<(TimelineId, u64)>,
-    /// The rest of the last segment belongs to another timeline.
+    /// The WAL from this position on belongs to another timeline. `Lsn(u64::MAX)` if there is no such limit.
     pub end: Lsn,
     /// The segments that were found to be damaged or deleted.
     unreadable: Mutex<Vec<Segment>>,
@@ -36,12 +39,25 @@ pub(crate) struct History<'a, 'r> {
 /// Whether recovery replays the record by which it recognizes its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
+    /// Recovery stops just before that record.
     Before,
+    /// Recovery replays that record, and then stops.
     After,
 }
 
-/// A commit's LSN, and its time in Unix microseconds.
-pub(crate) type Commit = (Lsn, i64);
+/// A commit record. Ordered by time first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Commit {
+    /// The commit time in Unix microseconds.
+    pub time_us: i64,
+    pub at: Lsn,
+}
+
+impl Commit {
+    fn parse(at: Lsn, record: &[u8]) -> Option<Commit> {
+        commit_time(record).map(|time_us| Commit { time_us, at })
+    }
+}
 
 /// The record by which a recovery recognizes its target.
 #[derive(Debug, Clone, Copy)]
@@ -60,6 +76,72 @@ pub(crate) struct Search {
     pub last_commit: Option<Commit>,
 }
 
+/// The state of a search that reads records in replay order.
+struct TargetScan {
+    side: Side,
+    /// The position of the record that was read last, unless a gap follows it.
+    previous: Option<Lsn>,
+    search: Search,
+}
+
+impl TargetScan {
+    /// Forgets the records before a gap in the archive.
+    fn skip_gap(&mut self) {
+        self.previous = None;
+        self.search.last_commit = None;
+    }
+
+    /// Examines the next record. Returns whether the search is complete.
+    fn visit(&mut self, at: Lsn, record: &[u8], is_target: &impl Fn(Lsn, &[u8]) -> bool) -> bool {
+        let previous = self.previous.replace(at);
+        // With `Side::After`, one more record is read after the target, to learn its position.
+        if let Some(target) = &mut self.search.target {
+            target.stop.next_record = previous.is_some().then_some(at);
+            return true;
+        }
+        if !is_target(at, record) {
+            self.search.last_commit = Commit::parse(at, record).or(self.search.last_commit);
+            return false;
+        }
+        let stop = match self.side {
+            Side::Before => {
+                let Some(last_record) = previous.or(previous_record(record)) else {
+                    return false;
+                };
+                StopPoint {
+                    last_record,
+                    next_record: Some(at),
+                }
+            }
+            Side::After => StopPoint {
+                last_record: at,
+                next_record: None,
+            },
+        };
+        let time = commit_time(record);
+        self.search.target = Some(TargetRecord { at, stop, time });
+        self.side == Side::Before
+    }
+}
+
+/// Returns the timeline and number of each archived segment in the history of `timeline`, in replay order.
+fn archived_segments(inventory: &Inventory, timeline: TimelineId) -> Vec<(TimelineId, u64)> {
+    let first_switch = inventory
+        .histories
+        .get(&timeline)
+        .and_then(|history| history.switches.first());
+    let oldest_timeline = first_switch.map_or(timeline, |switch| switch.timeline);
+    let spans = inventory.recovery_ranges(oldest_timeline, Lsn(0), timeline);
+    let mut segments = Vec::new();
+    for span in spans.unwrap_or_default() {
+        if let Some(archived) = inventory.segments.get(&span.timeline) {
+            let numbers = archived.range(span.first..=span.last);
+            segments.extend(numbers.map(|number| (span.timeline, number)));
+        }
+    }
+    segments
+}
+
 fn failed(error: Error) -> PlanError {
     PlanError::SearchFailed(error.to_string())
 }
@@ -71,23 +153,13 @@ impl<'a, 'r> History<'a, 'r> {
         inventory: &'a Inventory,
         timeline: TimelineId,
     ) -> Self {
-        let oldest = inventory
-            .histories
-            .get(&timeline)
-            .and_then(|it| it.switches.first());
-        let spans = inventory.recovery_ranges(oldest.map_or(timeline, |it| it.timeline), Lsn(0), timeline);
-        let mut segments = Vec::new();
-        for span in spans.unwrap_or_default() {
-            let archived = inventory.segments.get(&span.timeline).into_iter();
-            let numbers = archived.flat_map(|it| it.range(span.first..=span.last));
-            segments.extend(numbers.map(|number| (span.timeline, number)));
-        }
-        // The end of a timeline whose primary has failed can exist only in the first segment of its successor.
-        let mut end = Lsn(u64::MAX);
-        // That copy also replaces a damaged segment.
-        segments.pop_if(|(of, number)| {
-            *of == timeline && inventory.fork_segment_copy(timeline, *number).is_some()
+        let mut segments = archived_segments(inventory, timeline);
+        // The end of a timeline whose primary has failed can exist only in the first segment of its successor. That
+        // copy also replaces a damaged last segment.
+        segments.pop_if(|(last_timeline, number)| {
+            *last_timeline == timeline && inventory.fork_segment_copy(timeline, *number).is_some()
         });
+        let mut end = Lsn(u64::MAX);
         if let Some(next) = segments.last().map(|(_, number)| number + 1)
             && let Some((successor, fork)) = inventory.fork_segment_copy(timeline, next)
         {
@@ -162,22 +234,24 @@ impl<'a, 'r> History<'a, 'r> {
         self.last_commit_in(range).await.ok()?
     }
 
+    /// Like [`History::last_commit`], for a range of LSNs. Reads at most `LAST_COMMIT_SEGMENTS` segments.
     pub(crate) async fn last_commit_in(&self, range: Range<Lsn>) -> Result<Option<Commit>, Error> {
-        let end = range.end.0.div_ceil(self.segment_bytes());
-        let end = self.segments.partition_point(|(_, number)| *number < end);
-        for index in (self.index_of(range.start)..end).rev().take(LAST_COMMIT_SEGMENTS) {
-            let mut latest = None;
+        let end_number = range.end.0.div_ceil(self.segment_bytes());
+        let end_index = self.segments.partition_point(|(_, number)| *number < end_number);
+        for index in (self.index_of(range.start)..end_index)
+            .rev()
+            .take(LAST_COMMIT_SEGMENTS)
+        {
+            let mut latest: Option<Commit> = None;
             let visit = |at: Lsn, record: &[u8]| {
-                latest = latest.max(
-                    commit_time(record)
-                        .filter(|_| range.contains(&at))
-                        .map(|time| (time, at)),
-                );
+                if range.contains(&at) {
+                    latest = latest.max(Commit::parse(at, record));
+                }
                 None::<()>
             };
             self.scan(index..index + 1, visit).await?;
-            if let Some((time, at)) = latest {
-                return Ok(Some((at, time)));
+            if latest.is_some() {
+                return Ok(latest);
             }
         }
         Ok(None)
@@ -202,28 +276,48 @@ impl<'a, 'r> History<'a, 'r> {
 
     /// Returns the index of the last segment that has commits, but none after `until`; or else 0.
     async fn last_segment_before(&self, until: i64, guess: usize) -> Result<usize, PlanError> {
-        // A new primary's clock may be behind its predecessor's, so the timelines are tried in order.
-        let begins_timeline = |index: &usize| self.segments[*index].0 != self.segments[index - 1].0;
-        let is_recent = |index: &usize| {
-            let written_ms = self.inventory.written_ms.get(&self.segments[*index]);
-            *index > guess || written_ms.is_none_or(|ms| *ms > until / 1_000 - CLOCK_SKEW_MS)
-        };
-        let switches = (1..self.segments.len()).filter(begins_timeline).filter(is_recent);
-        let mut guesses = Vec::from_iter(switches.flat_map(|index| [index - 1, index]).chain([guess]));
-        guesses.sort_unstable();
-        let (mut found, mut left) = (0, 0..self.segments.len());
-        while !left.is_empty() {
-            let guess = guesses.iter().copied().find(|it| left.contains(it));
-            let middle = guess.unwrap_or(left.start.midpoint(left.end));
-            match self.latest_commit_of_first(middle..left.end).await? {
-                Some((index, time)) if time <= until => (found, left.start) = (index, index + 1),
-                _ => left.end = middle,
+        let first_probes = self.first_probes(until, guess);
+        let mut found = 0;
+        let mut candidates = 0..self.segments.len();
+        while !candidates.is_empty() {
+            let probe = first_probes
+                .iter()
+                .copied()
+                .find(|index| candidates.contains(index));
+            let probe = probe.unwrap_or(candidates.start.midpoint(candidates.end));
+            match self.latest_commit_of_first(probe..candidates.end).await? {
+                Some((index, time)) if time <= until => {
+                    found = index;
+                    candidates.start = index + 1;
+                }
+                _ => candidates.end = probe,
             }
         }
         Ok(found)
     }
 
-    /// Returns the first of these segments that has commits, with their latest time.
+    /// Returns the indexes that the bisection tries first, in ascending order: `guess`, and both sides of each timeline
+    /// switch that may follow `until`. A new primary's clock may be behind its predecessor's, so the timelines must be
+    /// tried in order.
+    fn first_probes(&self, until: i64, guess: usize) -> Vec<usize> {
+        let mut probes = vec![guess];
+        for index in 1..self.segments.len() {
+            let (previous_timeline, _) = self.segments[index - 1];
+            let (timeline, number) = self.segments[index];
+            if timeline == previous_timeline {
+                continue;
+            }
+            let written_ms = self.inventory.written_ms.get(&(timeline, number));
+            let may_be_later = written_ms.is_none_or(|ms| *ms > until / 1_000 - CLOCK_SKEW_MS);
+            if index > guess || may_be_later {
+                probes.extend([index - 1, index]);
+            }
+        }
+        probes.sort_unstable();
+        probes
+    }
+
+    /// Returns the index of the first of these segments that has commits, and the latest time among its commits.
     async fn latest_commit_of_first(&self, indexes: Range<usize>) -> Result<Option<(usize, i64)>, PlanError> {
         for index in indexes {
             let mut latest = None;
@@ -246,41 +340,39 @@ impl<'a, 'r> History<'a, 'r> {
         side: Side,
         is_target: impl Fn(Lsn, &[u8]) -> bool,
     ) -> Result<Search, PlanError> {
-        let (mut search, mut previous) = (Search::default(), None);
+        let mut scan = TargetScan {
+            side,
+            previous: None,
+            search: Search::default(),
+        };
         let visit = |at: Lsn, record: &[u8]| {
-            if previous.take_if(|it| self.has_gap_between(*it, at)).is_some() {
-                search.last_commit = None;
+            if scan
+                .previous
+                .is_some_and(|previous| self.has_gap_between(previous, at))
+            {
+                scan.skip_gap();
             }
-            let previous = previous.replace(at);
-            if let Some(target) = &mut search.target {
-                target.stop.next_record = previous.and(Some(at));
-                return Some(());
-            }
-            let time = commit_time(record);
-            if !is_target(at, record) {
-                search.last_commit = time.map(|time| (at, time)).or(search.last_commit);
-                return None;
-            }
-            let (last_record, next_record) = match side {
-                Side::Before => (previous.or(previous_record(record))?, Some(at)),
-                Side::After => (at, None),
-            };
-            let stop = StopPoint {
-                last_record,
-                next_record,
-            };
-            search.target = Some(TargetRecord { at, stop, time });
-            next_record.map(drop)
+            scan.visit(at, record, &is_target).then_some(())
         };
         self.scan(first..usize::MAX, visit).await.map_err(failed)?;
-        let needed = first..=search.target.map_or(usize::MAX, |it| self.index_of(it.at));
-        let is_needed = |it: &&Segment| needed.contains(&self.index_of(it.start(self.segment_bytes())));
-        let unreadable = self.unreadable.lock().iter().find(is_needed).copied();
+        let last = scan
+            .search
+            .target
+            .map_or(usize::MAX, |target| self.index_of(target.at));
+        self.reject_unreadable(first..=last)?;
+        Ok(scan.search)
+    }
+
+    /// Fails if a scan has skipped a segment with one of these indexes.
+    fn reject_unreadable(&self, indexes: RangeInclusive<usize>) -> Result<(), PlanError> {
+        let is_needed =
+            |segment: &Segment| indexes.contains(&self.index_of(segment.start(self.segment_bytes())));
+        let unreadable = self.unreadable.lock().iter().copied().find(is_needed);
         match unreadable {
             Some(segment) => Err(PlanError::SearchFailed(format!(
                 "segment {segment} is damaged or missing"
             ))),
-            None => Ok(search),
+            None => Ok(()),
         }
     }
 }

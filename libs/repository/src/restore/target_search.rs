@@ -1,4 +1,8 @@
 //! Finds a transaction or a restore point in the archived WAL, and recognizes the records at which a recovery stops.
+//!
+//! The entry point is `locate`. It searches the history of the *followed* timeline, the one that the recovery will
+//! follow. A *match* is a record that ends the target transaction, or creates a restore point with the target's name. A
+//! name can be used repeatedly, and the server stops at the first match after the start of its backup.
 
 use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
 use crate::error::Error;
@@ -56,15 +60,30 @@ impl Inventory {
     }
 }
 
-/// Searches for a transaction or a restore point. Returns `None` if no backup leads to the followed timeline. The
-/// second value is the last match, if that is a later one.
+/// The result of [`locate`].
+pub(crate) struct LocatedTarget {
+    pub location: TargetLocation,
+    /// The last match, if recovery stops at an earlier one.
+    pub later_use: Option<Lsn>,
+}
+
+/// The positions of two matches of the target.
+#[derive(Default)]
+struct Matches {
+    /// The match at which the server would stop.
+    first: Option<Lsn>,
+    /// The last match in the archive, if it was searched for.
+    last: Option<Lsn>,
+}
+
+/// Searches for a transaction or a restore point. Returns `None` if no backup leads to the followed timeline.
 pub(crate) async fn locate(
     read: &ReadSegment<'_>,
     backups: &[BackupMetadata],
     inventory: &Inventory,
     request: &RestoreRequest<'_>,
     progress: &(dyn Fn(&str) + Sync),
-) -> Result<Option<(TargetLocation, Option<Lsn>)>, Error> {
+) -> Result<Option<LocatedTarget>, Error> {
     let Some(followed_timeline) = request.followed_timeline(backups, inventory) else {
         return Ok(None);
     };
@@ -85,17 +104,20 @@ pub(crate) async fn locate(
         end: history.end,
         target: request.target,
     };
-    let (at, last) = match request.named_backup(backups) {
-        Some(backup) => (search.find_for_backup(backup).await?, None),
+    let Matches { first: at, last } = match request.named_backup(backups) {
+        Some(backup) => Matches {
+            first: search.find_for_backup(backup).await?,
+            last: None,
+        },
         None => search.find_xid_or_name(&candidates).await?,
     };
     let timeline = at.map_or(followed_timeline, |at| {
         inventory.timeline_of(at, followed_timeline)
     });
-    Ok(Some((
-        TargetLocation { timeline, at },
-        last.filter(|last| Some(*last) > at),
-    )))
+    Ok(Some(LocatedTarget {
+        location: TargetLocation { timeline, at },
+        later_use: last.filter(|last| Some(*last) > at),
+    }))
 }
 
 /// A backward search through the WAL of one timeline history.
@@ -105,7 +127,7 @@ struct TargetSearch<'a, 'r> {
     inventory: &'a Inventory,
     /// Oldest first.
     segments: Vec<Segment>,
-    /// The rest of the last segment belongs to another timeline.
+    /// The WAL from this position on belongs to another timeline.
     end: Lsn,
     target: &'a RecoveryTarget,
 }
@@ -162,38 +184,40 @@ impl TargetSearch<'_, '_> {
 
     /// Finds the target transaction or restore point. The server stops at the first match after its backup, so this
     /// returns the first match after the newest backup that precedes a match, and the last match.
-    async fn find_xid_or_name(
-        &self,
-        backups: &[&BackupMetadata],
-    ) -> Result<(Option<Lsn>, Option<Lsn>), Error> {
-        let (mut found, mut last) = (None, None);
+    async fn find_xid_or_name(&self, backups: &[&BackupMetadata]) -> Result<Matches, Error> {
+        let mut found = Matches::default();
         self.scan_backward(self.end, |number, matches| {
-            found = matches.first().copied().or(found);
-            last = last.or(matches.last().copied());
+            found.first = matches.first().copied().or(found.first);
+            found.last = found.last.or(matches.last().copied());
             // Keep scanning back to the start of the newest backup before the match, in case there is an earlier one.
-            found.is_some_and(|at| {
-                let before = backups.iter().filter(|entry| entry.stop <= at);
-                let backup_start = before.max_by_key(|entry| entry.ended_ms).map(|entry| entry.start);
-                backup_start.is_none_or(|backup_start| number <= self.inventory.segment_number(backup_start))
-            })
+            found
+                .first
+                .is_some_and(|at| self.has_reached_backup_before(at, number, backups))
         })
         .await?;
-        Ok((found, last))
+        Ok(found)
+    }
+
+    /// Returns whether a backward scan at segment `number` has reached the start of the newest backup that ended by
+    /// `at`. Also returns `true` if there is no such backup.
+    fn has_reached_backup_before(&self, at: Lsn, number: u64, backups: &[&BackupMetadata]) -> bool {
+        let earlier = backups.iter().filter(|backup| backup.stop <= at);
+        let newest = earlier.max_by_key(|backup| backup.ended_ms);
+        newest.is_none_or(|backup| number <= self.inventory.segment_number(backup.start))
     }
 
     /// Finds the transaction or restore point at which a recovery of `backup` would stop, or else one that precedes the
     /// backup.
     async fn find_for_backup(&self, backup: &BackupMetadata) -> Result<Option<Lsn>, Error> {
-        let (segment_bytes, first) = (
-            self.inventory.segment_bytes,
-            self.inventory.segment_number(backup.start),
-        );
+        let segment_bytes = self.inventory.segment_bytes;
+        let first = self.inventory.segment_number(backup.start);
         let mut segments = self.segments_backward_from(u64::MAX);
         segments.retain(|segment| segment.number(segment_bytes) >= first);
         segments.reverse();
         let stop = |at: Lsn, record: &[u8]| {
-            ((backup.start..self.end).contains(&at) && stops_at_record(self.target, at, record)?)
-                .then_some(at)
+            let is_match = (backup.start..self.end).contains(&at)
+                && stops_at_record(self.target, at, record) == Some(true);
+            is_match.then_some(at)
         };
         let mut found = find_record(self.read, segments, segment_bytes, stop).await?;
         if found.is_none() {

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::config::RepositoryConfig;
+use crate::restore::recovery_reader::Content;
 use crate::wal::page_header::tests::{MIB, segment_file};
 use crate::wal::{WalFileContent, WalSource};
 use pg_formats::SystemId;

@@ -132,7 +132,7 @@ impl Fixture {
             async move { Ok(content) }.boxed()
         };
         let found = locate(&read, &self.backups, &self.inventory, &request, &|_| ()).await;
-        let (found, _) = found.expect("the search should succeed")?;
+        let found = found.expect("the search should succeed")?.location;
         Some((found.timeline.0, found.at.map(|at| at.0 / BYTES)))
     }
 }
