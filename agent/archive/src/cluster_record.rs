@@ -3,6 +3,9 @@
 //! Every node opens its repositories even if there is nothing to archive, and reports those that it cannot use. The
 //! primary's agent also records each repository's ID in the replicated state, and stores the cluster record in it. The
 //! other nodes must find that record, which proves that they share the repository.
+//!
+//! The *cluster record* describes the cluster's configuration. To *announce* a repository means to write its ID, and
+//! that of its latest record, to the replicated state. `view.defers_to_primary` is set on the nodes that only check.
 
 use super::Archive;
 use super::record_secrets::{RepositoryKey, fingerprint, forbids_secret, secret_to_announce};
@@ -57,6 +60,16 @@ impl Records {
             &self.without_secrets
         }
     }
+}
+
+/// The result of searching a repository for the announced record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lookup {
+    /// The record exists, or none is announced.
+    Found,
+    Missing,
+    /// The store has not answered.
+    Unknown,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -132,24 +145,14 @@ impl Recorder {
         };
         let mut record_error = None;
         for opened in &usable {
-            let name = opened.plain.name();
-            let is_shared = self.finds_latest_record(opened, &incarnation).await;
-            if let Some(is_shared) = is_shared {
-                archive
-                    .repository_set
-                    .set_is_copy(name, view.defers_to_primary && !is_shared);
-            }
-            if view.defers_to_primary || is_shared == Some(false) {
-                self.stored.remove(opened.plain.id());
-            }
-            if !view.defers_to_primary {
-                let record = records.for_repository(opened).clone();
-                let stored = self.store(opened, &incarnation, record).await;
-                self.announce(opened, stored.as_ref().ok(), records.fingerprint.as_deref())
-                    .await;
-                if let Err(error) = stored {
-                    record_error = Some(format!("repository \"{name}\": {error}"));
-                }
+            let lookup = self.find_announced_record(opened, &incarnation).await;
+            if view.defers_to_primary {
+                self.check_sharing(archive, opened, lookup);
+            } else if let Err(error) = self
+                .update_as_primary(archive, opened, lookup, &incarnation, &records)
+                .await
+            {
+                record_error = Some(format!("repository \"{}\": {error}", opened.plain.name()));
             }
         }
         let is_complete = open_error.is_none() && record_error.is_none();
@@ -158,6 +161,37 @@ impl Recorder {
             report.withholds_secrets = records.withholds_secrets && !view.defers_to_primary;
         });
         is_complete
+    }
+
+    /// On a node other than the primary: a repository that lacks the announced record is only a copy of the cluster's.
+    fn check_sharing(&mut self, archive: &Archive, opened: &OpenRepository, lookup: Lookup) {
+        if lookup != Lookup::Unknown {
+            let is_copy = lookup == Lookup::Missing;
+            archive.repository_set.set_is_copy(opened.plain.name(), is_copy);
+        }
+        self.stored.remove(opened.plain.id());
+    }
+
+    /// Stores the record if it has changed or is missing, and announces the repository even if that fails.
+    async fn update_as_primary(
+        &mut self,
+        archive: &Archive,
+        opened: &OpenRepository,
+        lookup: Lookup,
+        incarnation: &IncarnationKey,
+        records: &Records,
+    ) -> Result<(), StoreError> {
+        if lookup != Lookup::Unknown {
+            archive.repository_set.set_is_copy(opened.plain.name(), false);
+        }
+        if lookup == Lookup::Missing {
+            self.stored.remove(opened.plain.id());
+        }
+        let record = records.for_repository(opened).clone();
+        let stored = self.store(opened, incarnation, record).await;
+        self.announce(opened, stored.as_ref().ok(), records.fingerprint.as_deref())
+            .await;
+        stored.map(drop)
     }
 
     /// Returns `None` if the task that builds them has failed.
@@ -183,35 +217,37 @@ impl Recorder {
         })
     }
 
-    /// Returns whether this node finds the record that the primary has announced, or `None` if the store has not
-    /// answered.
-    async fn finds_latest_record(
+    /// Searches the repository for the record that the primary has announced.
+    async fn find_announced_record(
         &mut self,
         opened: &OpenRepository,
         incarnation: &IncarnationKey,
-    ) -> Option<bool> {
+    ) -> Lookup {
         let (state, id) = (self.consensus.state(), opened.plain.id());
         let known = state
             .repositories
             .get(opened.plain.name())
             .filter(|known| known.id == id);
         let Some(announced) = known.and_then(|known| known.latest_record.as_ref()) else {
-            return Some(true);
+            return Lookup::Found;
         };
-        if self
+        let was_found_recently = self
             .found
             .get(id)
-            .is_some_and(|(found, at)| found == announced && at.elapsed() < VERIFY_INTERVAL)
-        {
-            return Some(true);
+            .is_some_and(|(found, at)| found == announced && at.elapsed() < VERIFY_INTERVAL);
+        if was_found_recently {
+            return Lookup::Found;
         }
         let search = has_record(&opened.plain, incarnation, announced);
-        let is_found = tokio::time::timeout(TIMEOUT, search).await.ok()?.ok()?;
-        if is_found {
-            self.found
-                .insert(id.to_owned(), (announced.clone(), Instant::now()));
+        let Ok(Ok(is_found)) = tokio::time::timeout(TIMEOUT, search).await else {
+            return Lookup::Unknown;
+        };
+        if !is_found {
+            return Lookup::Missing;
         }
-        Some(is_found)
+        self.found
+            .insert(id.to_owned(), (announced.clone(), Instant::now()));
+        Lookup::Found
     }
 
     /// Records the repository in the replicated state, unless the cluster knows another one under its name.

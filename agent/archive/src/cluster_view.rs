@@ -3,6 +3,7 @@
 use crate::differences::Differences;
 use agent_core::cluster::{ClusterState, EventKind, JobKind, JobOutcome, KnownRepository};
 use agent_core::ids::{Epoch, NodeId};
+use agent_core::time::WallTime;
 use agent_core::timeline_mark::TimelineMarks;
 use pg_formats::{Lsn, SystemId, TimelineId};
 use std::collections::BTreeMap;
@@ -51,15 +52,17 @@ pub struct ArchiveView {
     /// The number of the newest event that changes which backups can be used, or 0.
     pub last_backup_event: u64,
     /// When the last expiration or verification ended.
-    pub last_maintenance: Option<agent_core::time::WallTime>,
+    pub last_maintenance: Option<WallTime>,
     pub is_standby_cluster: bool,
     /// The reserved timelines, oldest first, each with the LSN recorded in its grant (the Raft entry that chose the
     /// primary). A timeline begins at or after that LSN.
     pub grants: Vec<(TimelineId, Lsn)>,
     /// The same timelines, each with whether this node was its primary.
     pub timeline_owners: Vec<(TimelineId, bool)>,
-    /// The mark that each reserved timeline must have, if any. `None` if this cluster does not mark its timelines.
+    /// The mark that each reserved timeline must have, if any. A mark in the history file distinguishes the cluster's
+    /// promotion from a manual one. `None` if this cluster does not mark its timelines.
     pub marks: Option<TimelineMarks>,
+    /// The standbys and backups whose data differs from the primary's.
     pub differences: Differences,
 }
 
@@ -68,16 +71,8 @@ impl ArchiveView {
     #[must_use]
     pub fn from_state(state: &ClusterState, me: NodeId, pledge: Epoch) -> ArchiveView {
         let holder = state.holder.and_then(|holder| state.members.get(&holder));
-        let grants = state.history.iter().map(|record| {
-            let granted_lsn = record.position.map_or(Lsn(0), |position| position.lsn);
-            (record.timeline, granted_lsn)
-        });
-        let standbys = state
-            .data_members()
-            .filter(|(id, _)| *id != me && state.holder != Some(*id))
-            .map(|(_, member)| member);
         let is_holder = state.holder == Some(me);
-        let peers = standbys.chain(holder.filter(|_| !is_holder));
+        let may_follow = !is_holder && pledge <= state.epoch && !state.fenced.contains_key(&me);
         ArchiveView {
             epoch: state.epoch.0,
             timeline_owners: state
@@ -87,26 +82,8 @@ impl ArchiveView {
                 .collect(),
             differences: Differences::of(state),
             packs_backups: state.level >= PACKED_BACKUP_LEVEL,
-            last_backup_event: state
-                .events
-                .iter()
-                .rfind(|event| {
-                    [
-                        EventKind::JobEnded(JobKind::Backup, JobOutcome::Done),
-                        EventKind::DataDiffers,
-                        EventKind::JobEnded(JobKind::Drill, JobOutcome::Done),
-                        EventKind::JobEnded(JobKind::Drill, JobOutcome::Failed),
-                    ]
-                    .into_iter()
-                    .any(|kind| event.is(kind))
-                })
-                .map_or(0, |event| event.number),
-            last_maintenance: state
-                .jobs
-                .records
-                .iter()
-                .rfind(|it| matches!(it.kind, JobKind::Expire | JobKind::Verify))
-                .map(|it| it.ended),
+            last_backup_event: last_backup_event(state),
+            last_maintenance: last_maintenance(state),
             is_standby_cluster: state.is_standby_cluster(),
             cluster_id: state.cluster_id.clone(),
             former_cluster_ids: state.former_cluster_ids.clone(),
@@ -115,12 +92,9 @@ impl ArchiveView {
             system_id: state.system_id,
             timeline: state.timeline,
             is_holder,
-            follows: holder.is_some()
-                && !is_holder
-                && pledge <= state.epoch
-                && !state.fenced.contains_key(&me),
+            follows: holder.is_some() && may_follow,
             holder: holder.map(|member| member.peer.clone()),
-            peers: peers.map(|member| member.peer.clone()).collect(),
+            peers: peer_addresses(state, me),
             promotion: state
                 .promotion
                 .map(|promotion| (promotion.epoch.0, promotion.lsn)),
@@ -128,13 +102,57 @@ impl ArchiveView {
             drill_database: state.settings.drill_database.clone(),
             queue_max_bytes: state.settings.wal_queue_max_bytes,
             running_jobs: state.jobs.running.values().map(|job| job.id.clone()).collect(),
-            grants: grants.collect(),
-            marks: (state.marks_timelines() && state.holder.is_some()).then(|| {
-                let timelines = state.history.iter().map(|record| record.timeline);
-                timelines.map(|it| (it, state.mark_of(it))).collect()
-            }),
+            grants: grants(state),
+            marks: timeline_marks(state),
         }
     }
+}
+
+/// Lists the agents of the other data nodes, with the lease holder last.
+fn peer_addresses(state: &ClusterState, me: NodeId) -> Vec<String> {
+    let standbys = state
+        .data_members()
+        .filter(|(id, _)| *id != me && state.holder != Some(*id))
+        .map(|(_, member)| member);
+    let holder = state
+        .holder
+        .filter(|id| *id != me)
+        .and_then(|id| state.members.get(&id));
+    standbys.chain(holder).map(|member| member.peer.clone()).collect()
+}
+
+fn grants(state: &ClusterState) -> Vec<(TimelineId, Lsn)> {
+    let grants = state.history.iter().map(|record| {
+        let granted_lsn = record.position.map_or(Lsn(0), |position| position.lsn);
+        (record.timeline, granted_lsn)
+    });
+    grants.collect()
+}
+
+fn timeline_marks(state: &ClusterState) -> Option<TimelineMarks> {
+    if !state.marks_timelines() || state.holder.is_none() {
+        return None;
+    }
+    let timelines = state.history.iter().map(|record| record.timeline);
+    Some(timelines.map(|it| (it, state.mark_of(it))).collect())
+}
+
+fn last_backup_event(state: &ClusterState) -> u64 {
+    const KINDS: [EventKind; 4] = [
+        EventKind::JobEnded(JobKind::Backup, JobOutcome::Done),
+        EventKind::DataDiffers,
+        EventKind::JobEnded(JobKind::Drill, JobOutcome::Done),
+        EventKind::JobEnded(JobKind::Drill, JobOutcome::Failed),
+    ];
+    let mut events = state.events.iter();
+    let last = events.rfind(|event| KINDS.into_iter().any(|kind| event.is(kind)));
+    last.map_or(0, |event| event.number)
+}
+
+fn last_maintenance(state: &ClusterState) -> Option<WallTime> {
+    let mut records = state.jobs.records.iter();
+    let last = records.rfind(|it| matches!(it.kind, JobKind::Expire | JobKind::Verify))?;
+    Some(last.ended)
 }
 
 #[cfg(test)]

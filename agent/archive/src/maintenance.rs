@@ -39,7 +39,8 @@ pub(super) enum MaintenanceError {
     },
 }
 
-/// Takes note of what a client has done in the repositories. Ignores those of another cluster.
+/// Records an expiration or verification that `pgctl` has run directly on the repositories, and refreshes the archive
+/// report. Ignores the repositories of another cluster.
 pub(super) async fn record_manual(
     archive: &Archive,
     consensus: &Arc<dyn Consensus>,
@@ -52,13 +53,13 @@ pub(super) async fn record_manual(
         return;
     }
     let rows = archive.repository_set.rows();
-    let covers_all = rows.iter().all(|(_, id, _)| request.repository_ids.contains(id));
+    let covers_all = rows.iter().all(|row| request.repository_ids.contains(&row.id));
     for kind in [JobKind::Expire, JobKind::Verify] {
         if covers_all && kind.name() == request.succeeded {
             super::scheduled_jobs::supersede_failure(consensus, kind).await;
         }
     }
-    // A longer listing continues.
+    // After the timeout, the listing continues in the background.
     let _ = tokio::time::timeout(LISTING_WAIT, archive.searches.repeat()).await;
 }
 

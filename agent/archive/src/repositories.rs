@@ -67,6 +67,15 @@ pub(super) struct OpenRepository {
     incarnation: IncarnationKey,
 }
 
+/// The status of one configured repository.
+pub(super) struct RepositoryRow {
+    pub name: String,
+    /// Empty if it is not known yet.
+    pub id: String,
+    /// Empty if the repository is usable.
+    pub error: String,
+}
+
 impl RepositorySet {
     pub(super) fn new(
         config: &ArchiveConfig,
@@ -161,8 +170,8 @@ impl RepositorySet {
             .any(|slot| slot.lacks_key.load(Ordering::Relaxed))
     }
 
-    /// Returns the name, ID and last error of each repository. Missing values are empty.
-    pub(super) fn rows(&self) -> Vec<(String, String, String)> {
+    /// Returns the status of each repository.
+    pub(super) fn rows(&self) -> Vec<RepositoryRow> {
         // An error reading the IDs is reported for each repository when it is opened.
         let ids = self.context.ids.all().unwrap_or_default();
         let view = (self.context.view)();
@@ -171,11 +180,11 @@ impl RepositorySet {
             let id = ids
                 .get(name)
                 .or(view.repositories.get(name).map(|known| &known.id));
-            (
-                name.clone(),
-                id.cloned().unwrap_or_default(),
-                slot.error(&view).unwrap_or_default(),
-            )
+            RepositoryRow {
+                name: name.clone(),
+                id: id.cloned().unwrap_or_default(),
+                error: slot.error(&view).unwrap_or_default(),
+            }
         });
         rows.collect()
     }
@@ -227,10 +236,7 @@ impl RepositorySlot {
         } else {
             return None;
         };
-        Some(Error::WrongRepository {
-            repository: self.config.name.clone(),
-            why,
-        })
+        Some(self.unusable(why))
     }
 
     /// Opens the repository unless it is already open. Waits for at most `timeout`, less the time that has passed
@@ -243,10 +249,7 @@ impl RepositorySlot {
     ) -> Result<OpenRepository, Error> {
         // This is not a failure of the repository, so it is not cached.
         if (context.view)().cluster_id.is_empty() {
-            return Err(Error::WrongRepository {
-                repository: self.config.name.clone(),
-                why: "the agent has not loaded its cluster ID yet".to_owned(),
-            });
+            return Err(self.unusable("the agent has not loaded its cluster ID yet"));
         }
         let begun = Instant::now();
         let timeout =
@@ -261,31 +264,14 @@ impl RepositorySlot {
             self.recheck_in_background(opened);
             return Ok(opened.clone());
         }
-        if let Some((at, why)) = self.last_error.lock().clone()
-            && at.elapsed() < RETRY_DELAY
-        {
-            // The last attempt failed recently, so repeat its error. Strip the prefix that the new error adds again.
-            let prefix = format!("repository \"{}\": ", self.config.name);
-            let why = why.strip_prefix(&prefix).unwrap_or(&why).to_owned();
-            return Err(Error::WrongRepository {
-                repository: self.config.name.clone(),
-                why,
-            });
+        if let Some(error) = self.recent_error() {
+            return Err(error);
         }
         let (slot, incarnation, context) = (Arc::clone(self), incarnation.clone(), Arc::clone(context));
         // Open in a separate task, so that the caller can time out. The lock prevents concurrent attempts.
         let opening = tokio::spawn(async move {
             let opened = try_open(&slot.config, &context, &incarnation).await;
-            *slot.last_error.lock() = opened
-                .as_ref()
-                .err()
-                .map(|error| (Instant::now(), error.to_string()));
-            let lacks_key = matches!(opened, Err(Error::KeyRejected { .. } | Error::Key { .. }));
-            slot.lacks_key.store(lacks_key, Ordering::Relaxed);
-            *slot.slow_since.lock() = None;
-            if let Err(error) = &opened {
-                tracing::error!(repository = slot.config.name, %error, "could not open repository; unarchived WAL remains in pg_wal");
-            }
+            slot.record_attempt(opened.as_ref().err());
             let opened = opened?;
             *open = Some(opened.clone());
             Ok(opened)
@@ -295,6 +281,28 @@ impl RepositorySlot {
             // The opening task panicked or was canceled.
             Ok(Err(_)) => Err(self.still_opening()),
             Err(_) => Err(self.mark_slow(begun)),
+        }
+    }
+
+    /// Repeats the error of the last attempt to open the repository, until `RETRY_DELAY` has passed.
+    fn recent_error(&self) -> Option<Error> {
+        let (failed_at, why) = self.last_error.lock().clone()?;
+        if failed_at.elapsed() >= RETRY_DELAY {
+            return None;
+        }
+        // Strip the prefix that the new error adds again.
+        let prefix = format!("repository \"{}\": ", self.config.name);
+        Some(self.unusable(why.strip_prefix(&prefix).unwrap_or(why.as_str())))
+    }
+
+    /// Records the end of an attempt to open the repository. `error` is `None` if it has succeeded.
+    fn record_attempt(&self, error: Option<&Error>) {
+        *self.last_error.lock() = error.map(|error| (Instant::now(), error.to_string()));
+        let lacks_key = matches!(error, Some(Error::KeyRejected { .. } | Error::Key { .. }));
+        self.lacks_key.store(lacks_key, Ordering::Relaxed);
+        *self.slow_since.lock() = None;
+        if let Some(error) = error {
+            tracing::error!(repository = self.config.name, %error, "could not open repository; unarchived WAL remains in pg_wal");
         }
     }
 
@@ -338,10 +346,13 @@ impl RepositorySlot {
     }
 
     fn still_opening(&self) -> Error {
+        self.unusable("storage has not responded while opening the repository; check that it is reachable")
+    }
+
+    fn unusable(&self, why: impl Into<String>) -> Error {
         Error::WrongRepository {
             repository: self.config.name.clone(),
-            why: "storage has not responded while opening the repository; check that it is reachable"
-                .to_owned(),
+            why: why.into(),
         }
     }
 }
@@ -500,7 +511,7 @@ mod tests {
             .expect("the emptied repository should report an error")
             .to_string();
         // A row consists of the name, the ID and the last error.
-        assert_eq!(cached, repositories.rows()[0].2);
+        assert_eq!(cached, repositories.rows()[0].error);
         // After the repository is reinitialized, the same set opens it under its new ID.
         let lost = std::slice::from_ref(&first);
         let (second, _) = reinitialize(&config.repositories[0], lost)
@@ -512,7 +523,7 @@ mod tests {
             second
         );
         assert_eq!(
-            repositories.rows()[0].1,
+            repositories.rows()[0].id,
             second,
             "the new repository ID must be recorded"
         );

@@ -226,10 +226,10 @@ impl ArchiveRpc for ArchiveService {
             .repository_set
             .rows()
             .into_iter()
-            .map(|(name, id, last_failure)| RepositoryStatus {
-                name,
-                id,
-                trouble: last_failure,
+            .map(|row| RepositoryStatus {
+                name: row.name,
+                id: row.id,
+                trouble: row.error,
             });
         Ok(Response::new(ArchiveStatus {
             node: archive.config.node.clone(),

@@ -1,5 +1,8 @@
 //! Copies the data directory into the repositories while a backup is in progress on the server, and reports the
 //! progress. The copy runs on a `BackupRuntime`; the archive's own thread only supervises it.
+//!
+//! Two commands copy a database's files without writing their contents to the WAL: `ALTER DATABASE ... SET TABLESPACE`,
+//! and `CREATE DATABASE` from a template. Either can make a concurrent backup unusable, and the backup then fails.
 
 use crate::backup::backup_runtime::BackupRuntime;
 use crate::backup::backups::BackupJob;
@@ -8,7 +11,7 @@ use crate::backup::moved_databases::DatabaseLocations;
 use crate::backup::source_damage;
 use agent_core::cluster::{EventKind, JobKind, ProcedureKind, WorkUnit};
 use agent_ports::wall_time::now_ms;
-use agent_ports::{BackupStopped, SourceFacts};
+use agent_ports::{BackupStarted, BackupStopped, SourceFacts};
 use repository::{
     BackupMetadata, BackupWal, CopyOptions, IncarnationKey, Progress, ProgressMeter, Repository, WalRange,
 };
@@ -30,13 +33,7 @@ impl BackupJob {
     ) -> Result<BackupMetadata, BackupError> {
         let (config, source) = (&self.archive.config, self.archive.source.as_ref());
         let runtime = BackupRuntime::start(config.workers)?;
-        let SourceFacts {
-            system_id,
-            segment_bytes,
-            server_version,
-            ..
-        } = server_facts;
-        let major = server_version / 10_000;
+        let major = server_facts.server_version / 10_000;
         let mut warnings = Vec::new();
         let behind_bytes = self.wait_for_replay(&server_facts, &mut warnings).await?;
         let mut writer = self
@@ -44,20 +41,14 @@ impl BackupJob {
             .await?;
         let meter = writer.meter();
 
-        // A move forces a checkpoint before it removes anything, so one that has ended by now is not replayed.
+        // Moving a database forces a checkpoint before it removes anything, and so does copying a template before it
+        // commits. A command that has ended by now is therefore not replayed.
         let locations = self.locate_databases(major).await?;
-        // So does the copy of a template, before it commits.
-        let established = source.database_oids().await?;
+        let existing_oids = source.database_oids().await?;
         let session = source.start_backup().await?;
-        let started = session.started();
-        let (check, mut required) = (started.page_check, source.required_files().await?);
-        let options = CopyOptions {
-            data_dir: config.data_dir.clone(),
-            tablespace_dir: started.tablespace_dir.clone(),
-            page_check: check,
-            workers: runtime.workers,
-            bytes_per_second: max_rate_kb.and_then(|rate| NonZeroU64::new(u64::from(rate) * 1024)),
-        };
+        let page_check = session.started().page_check;
+        let mut required = source.required_files().await?;
+        let options = self.copy_options(session.started(), &runtime, max_rate_kb);
         let begun = Instant::now();
         let copying =
             runtime.run(async move { writer.copy_files(options).await.map(|copied| (writer, copied)) });
@@ -66,6 +57,7 @@ impl BackupJob {
             error = session.failure() => return Err(error.into()),
             never = self.keep_reporting(&meter, begun) => match never {},
         };
+
         let later_locations = self.locate_databases(major).await?;
         if let Some(oid) = locations.moved_before(&later_locations) {
             return Err(BackupError::DatabaseMoved { oid });
@@ -73,51 +65,108 @@ impl BackupJob {
         let stopped = session.stop().await?;
         drop(session);
         let wal = wal_ranges(&stopped);
-        if let Some(repository) = repositories.first()
-            && later_locations.has_one_besides(&established)
-        {
-            let backup_wal = BackupWal {
-                ranges: &wal,
-                directory: &config.data_dir.join("pg_wal"),
-                system_id,
-                segment_bytes,
-                server_version,
-            };
-            if let Some(oid) = Box::pin(backup_wal.changed_template(repository, incarnation)).await? {
-                return Err(BackupError::TemplateChanged { oid });
-            }
+        if later_locations.has_one_besides(&existing_oids) {
+            self.reject_changed_template(repositories, incarnation, &wal, &server_facts)
+                .await?;
         }
         self.report_copy(meter.read(), begun);
-        if !copied.skipped.is_empty() {
-            let skipped = copied.skipped.join(", ");
+        self.log_skipped_files(&copied.skipped);
+
+        // Damage does not fail the backup, because the rest of the data may be needed.
+        let damage = source_damage::find(
+            source,
+            &config.data_dir,
+            &mut required,
+            &copied,
+            page_check,
+            &stopped,
+        )
+        .await?;
+        warnings.extend(damage.iter().map(|it| damage_warning(it)));
+        warnings.extend(required.unchecked);
+        writer.describe_source(damage, behind_bytes);
+
+        self.require_claim().await?;
+        let finishing =
+            runtime.run(async move { writer.finish_copy(copied, &stopped.label, &wal, now_ms()).await });
+        let entry = finishing.await??;
+        self.publish_warnings(&entry, warnings).await;
+        self.report_completed_copy(&entry, &runtime, meter.read(), begun);
+        Ok(entry)
+    }
+
+    fn copy_options(
+        &self,
+        started: &BackupStarted,
+        runtime: &BackupRuntime,
+        max_rate_kb: Option<u32>,
+    ) -> CopyOptions {
+        CopyOptions {
+            data_dir: self.archive.config.data_dir.clone(),
+            tablespace_dir: started.tablespace_dir.clone(),
+            page_check: started.page_check,
+            workers: runtime.workers,
+            bytes_per_second: max_rate_kb.and_then(|rate| NonZeroU64::new(u64::from(rate) * 1024)),
+        }
+    }
+
+    /// Fails if the backup's WAL shows that a template was changed after `CREATE DATABASE` had copied its files.
+    async fn reject_changed_template(
+        &self,
+        repositories: &[Repository],
+        incarnation: &IncarnationKey,
+        wal: &[WalRange],
+        server_facts: &SourceFacts,
+    ) -> Result<(), BackupError> {
+        let Some(repository) = repositories.first() else {
+            return Ok(());
+        };
+        let backup_wal = BackupWal {
+            ranges: wal,
+            directory: &self.archive.config.data_dir.join("pg_wal"),
+            system_id: server_facts.system_id,
+            segment_bytes: server_facts.segment_bytes,
+            server_version: server_facts.server_version,
+        };
+        if let Some(oid) = Box::pin(backup_wal.changed_template(repository, incarnation)).await? {
+            return Err(BackupError::TemplateChanged { oid });
+        }
+        Ok(())
+    }
+
+    /// Fails if this is a scheduled backup whose job is no longer assigned to this node.
+    async fn require_claim(&self) -> Result<(), BackupError> {
+        if let Some(scheduled) = &self.scheduled {
+            (scheduled.check_claim)().await.map_err(BackupError::ClaimLost)?;
+        }
+        Ok(())
+    }
+
+    fn log_skipped_files(&self, paths: &[String]) {
+        if !paths.is_empty() {
+            let skipped = paths.join(", ");
             tracing::info!(
                 backup = self.id,
                 skipped,
                 "skipped symbolic links and special files"
             );
         }
+    }
 
-        // Damage does not fail the backup, because the rest of the data may be needed.
-        let damage =
-            source_damage::find(source, &config.data_dir, &mut required, &copied, check, &stopped).await?;
-        warnings.extend(
-            damage
-                .iter()
-                .map(|it| format!("the backup contains damaged data: {it}")),
-        );
-        warnings.extend(required.unchecked);
-        writer.describe_source(damage, behind_bytes);
-        if let Some(scheduled) = &self.scheduled {
-            // Finish the backup only if the job is still assigned to this node.
-            (scheduled.check_claim)().await.map_err(BackupError::ClaimLost)?;
-        }
-        let finishing =
-            runtime.run(async move { writer.finish_copy(copied, &stopped.label, &wal, now_ms()).await });
-        let entry = finishing.await??;
-        self.report_damage(&entry);
+    /// Reports any damage to the cluster, and keeps the warnings for the backup's outcome.
+    async fn publish_warnings(&self, entry: &BackupMetadata, mut warnings: Vec<String>) {
+        self.report_damage(entry);
         warnings.extend(self.mark_if_node_differs().await);
         self.warnings.get_or_init(|| warnings);
-        let progress = meter.read();
+    }
+
+    fn report_completed_copy(
+        &self,
+        entry: &BackupMetadata,
+        runtime: &BackupRuntime,
+        progress: Progress,
+        begun: Instant,
+    ) {
         self.report_copy(progress, begun);
         tracing::info!(
             backup = entry.id,
@@ -126,7 +175,6 @@ impl BackupJob {
             unchanged = progress.unchanged_bytes,
             "copied the data directory"
         );
-        Ok(entry)
     }
 
     async fn locate_databases(&self, major: u32) -> Result<DatabaseLocations, BackupError> {
@@ -182,6 +230,10 @@ impl BackupJob {
             progress.copy_elapsed_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         });
     }
+}
+
+fn damage_warning(damage: &str) -> String {
+    format!("the backup contains damaged data: {damage}")
 }
 
 fn wal_ranges(stopped: &BackupStopped) -> Vec<WalRange> {

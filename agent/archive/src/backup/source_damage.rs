@@ -2,6 +2,9 @@
 //!
 //! Files come and go during a backup, and WAL replay repeats that. So a file counts as lost only if the system catalogs
 //! required it both before and after the copy.
+//!
+//! A large relation is stored in the files `N`, `N.1`, `N.2` and so on. The catalogs name only `N`, but every file that
+//! precedes a nonempty one must be full.
 
 use agent_ports::{BackupSource, BackupStopped, PortError, RequiredFiles};
 use pg_formats::page::{PAGE_SIZE, PAGES_PER_FILE, PageCheck};
@@ -19,6 +22,7 @@ struct Suspect<'a> {
     /// The file that the catalogs name.
     required: &'a str,
     path: String,
+    /// The size in the backup, or `None` if the file is missing.
     bytes: Option<u64>,
     /// The later file of the relation, which proves that this one was full.
     next: Option<&'a str>,
@@ -36,7 +40,9 @@ impl Suspect<'_> {
                 .ok()
                 .map(|it| it.len())
         };
-        size(next) > Some(0) && size(&self.path) == self.bytes && size(next) > Some(0)
+        let next_has_data = || size(next).is_some_and(|bytes| bytes > 0);
+        // The next file is checked twice, because the server can truncate or extend the relation in between.
+        next_has_data() && size(&self.path) == self.bytes && next_has_data()
     }
 
     fn into_finding(self) -> Finding {
@@ -55,36 +61,66 @@ struct Finding {
     text: String,
 }
 
+/// A file that the backup must contain. The fields are those of [`Suspect`].
+struct ExpectedFile<'a> {
+    required: &'a str,
+    path: String,
+    min_bytes: u64,
+    next: Option<&'a str>,
+}
+
+/// Returns the files that are missing or too short, given the `sizes` of the copied files.
 fn suspects<'a>(
     required: &'a RequiredFiles,
     sizes: &BTreeMap<&'a str, u64>,
     check: PageCheck,
 ) -> Vec<Suspect<'a>> {
-    let suspect = |required, path: String, min_bytes, next| {
-        let bytes = sizes.get(path.as_str()).copied();
-        (bytes < Some(min_bytes)).then_some(Suspect {
-            required,
-            path,
-            bytes,
-            next,
-        })
+    let mut expected = Vec::new();
+    for (path, min_bytes) in &required.min_bytes {
+        expected.push(ExpectedFile {
+            required: path.as_str(),
+            path: path.clone(),
+            min_bytes: *min_bytes,
+            next: None,
+        });
+    }
+    if check != PageCheck::None {
+        let nonempty = sizes.iter().filter(|(_, bytes)| **bytes > 0);
+        expected.extend(nonempty.filter_map(|(&path, _)| file_before(path, required)));
+    }
+
+    let mut found = Vec::new();
+    for file in expected {
+        let bytes = sizes.get(file.path.as_str()).copied();
+        if bytes.is_none_or(|bytes| bytes < file.min_bytes) {
+            found.push(Suspect {
+                required: file.required,
+                path: file.path,
+                bytes,
+                next: file.next,
+            });
+        }
+    }
+    found
+}
+
+/// Returns the file that precedes `next` in its relation. Returns `None` for a relation's first file, and for a
+/// relation that the catalogs do not list.
+fn file_before<'a>(next: &'a str, required: &'a RequiredFiles) -> Option<ExpectedFile<'a>> {
+    let number = relation_file::parse(next)?.segment.checked_sub(1)?;
+    let (without_number, _) = next.rsplit_once('.')?;
+    let (first, _) = required.min_bytes.get_key_value(without_number)?;
+    let path = if number == 0 {
+        first.clone()
+    } else {
+        format!("{first}.{number}")
     };
-    let named = required.min_bytes.iter();
-    let named = named.filter_map(|(path, min_bytes)| suspect(path.as_str(), path.clone(), *min_bytes, None));
-    let used = sizes
-        .iter()
-        .filter(|(_, bytes)| **bytes > 0 && check != PageCheck::None);
-    let earlier = used.filter_map(|(next, _)| {
-        let number = relation_file::parse(next)?.segment.checked_sub(1)?;
-        let (first, _) = required.min_bytes.get_key_value(next.rsplit_once('.')?.0)?;
-        let path = if number == 0 {
-            first.clone()
-        } else {
-            format!("{first}.{number}")
-        };
-        suspect(first.as_str(), path, FULL_FILE_BYTES, Some(*next))
-    });
-    named.chain(earlier).collect()
+    Some(ExpectedFile {
+        required: first.as_str(),
+        path,
+        min_bytes: FULL_FILE_BYTES,
+        next: Some(next),
+    })
 }
 
 /// Describes the damage, with the names of the relations. `required` was read after the start of the backup and before
@@ -132,7 +168,7 @@ fn invalid_page(DamagedPage { path, block }: &DamagedPage) -> Finding {
 fn page_after_wal_end(copied: &CopiedFiles, stopped: &BackupStopped) -> Option<Finding> {
     let (lsn, DamagedPage { path, block }) = copied.newest_page.as_ref()?;
     let wal_end = stopped.wal.last().map(|(_, wal)| wal.end);
-    (Some(*lsn) > wal_end).then(|| Finding {
+    wal_end.is_none_or(|end| *lsn > end).then(|| Finding {
         path: path.clone(),
         text: format!("block {block} of file \"{path}\" has LSN {lsn}, which is after the end of the WAL"),
     })

@@ -9,6 +9,7 @@ use agent_core::cluster::TablePosition;
 use pg_client::{Row, RowError};
 use std::time::Instant;
 
+/// Whether the checks may install the extensions that they need.
 #[derive(Clone, Copy)]
 pub(super) enum Extensions {
     /// The server is a promoted, idle copy.
@@ -44,6 +45,7 @@ struct Checker {
     extensions: Extensions,
 }
 
+/// Checks the indexes of `tables`, which are grouped by database, and adds the results to `findings`.
 pub(super) async fn check(
     server: &Server,
     tables: &[EqualTable],
@@ -54,14 +56,7 @@ pub(super) async fn check(
         let Some(EqualTable { database, at, .. }) = tables.first() else {
             continue;
         };
-        let result = async {
-            let checker = Checker::open(server, database, extensions).await?;
-            for table in tables {
-                checker.check_table(table, findings).await?;
-            }
-            Ok::<(), CompareError>(())
-        };
-        if let Err(why) = result.await {
+        if let Err(why) = check_database(server, database, tables, extensions, findings).await {
             let at = TablePosition {
                 table: 0,
                 block: 0,
@@ -72,6 +67,21 @@ pub(super) async fn check(
                 .push((at, format!("indexes in database \"{database}\": {why}")));
         }
     }
+}
+
+async fn check_database(
+    server: &Server,
+    database: &str,
+    tables: &[EqualTable],
+    extensions: Extensions,
+    findings: &mut Findings,
+) -> Result<(), CompareError> {
+    let checker = Checker::open(server, database, extensions).await?;
+    for table in tables {
+        checker.check_indexes(table, findings).await?;
+        checker.check_visibility_map(table, findings).await;
+    }
+    Ok(())
 }
 
 impl Checker {
@@ -91,6 +101,7 @@ impl Checker {
         Ok(checker)
     }
 
+    /// Returns the schema of `extension`, after installing it if that is allowed. Returns `None` if it is not installed.
     async fn schema_of(&self, extension: &str) -> Result<Option<String>, CompareError> {
         let available = format!("SELECT FROM pg_available_extensions WHERE name = '{extension}'");
         if matches!(self.extensions, Extensions::Install) && !self.session.query(&available).await?.is_empty()
@@ -140,17 +151,22 @@ impl Checker {
         })
     }
 
-    async fn check_table(&self, table: &EqualTable, findings: &mut Findings) -> Result<(), CompareError> {
-        let (oid, at) = (table.relation.oid, table.at);
-        let described = table.relation.describe("table", &table.database);
-        let indexes = format!(
+    /// Lists the usable indexes of the table `oid` and of its TOAST table.
+    async fn indexes_of(&self, oid: u32) -> Result<Vec<Index>, CompareError> {
+        let query = format!(
             "SELECT c.oid, relname, amname = 'btree' AS is_btree, \
              indexprs IS NOT NULL OR indpred IS NOT NULL AS has_expressions \
              FROM pg_index JOIN pg_class c ON c.oid = indexrelid \
              JOIN pg_am a ON a.oid = relam WHERE indisvalid AND indisready \
              AND indrelid IN ({oid}, (SELECT reltoastrelid FROM pg_class WHERE oid = {oid}))"
         );
-        let indexes = self.session.query(&indexes).await?.read(Index::from_row)?;
+        Ok(self.session.query(&query).await?.read(Index::from_row)?)
+    }
+
+    async fn check_indexes(&self, table: &EqualTable, findings: &mut Findings) -> Result<(), CompareError> {
+        let at = table.at;
+        let described = table.relation.describe("table", &table.database);
+        let indexes = self.indexes_of(table.relation.oid).await?;
         for index in indexes {
             let Some(schema) = self.amcheck.as_ref().filter(|_| index.is_btree) else {
                 findings.unchecked_indexes += 1;
@@ -175,17 +191,21 @@ impl Checker {
                 Err(error) => findings.not_compared.push((at, text(error))),
             }
         }
-        if let Some(schema) = &self.visibility {
-            let check = format!("SELECT count(*) FROM {schema}.pg_check_visible('{oid}'::regclass)");
-            let object = format!("visibility map of {described}");
-            match self.session.value::<u64>(&check).await {
-                Ok(0) => {}
-                Ok(rows) => findings
-                    .differences
-                    .push((at, format!("{object}: {rows} rows are wrongly marked as visible"))),
-                Err(why) => findings.not_compared.push((at, format!("{object}: {why}"))),
-            }
-        }
         Ok(())
+    }
+
+    async fn check_visibility_map(&self, table: &EqualTable, findings: &mut Findings) {
+        let Some(schema) = &self.visibility else { return };
+        let (oid, at) = (table.relation.oid, table.at);
+        let described = table.relation.describe("table", &table.database);
+        let check = format!("SELECT count(*) FROM {schema}.pg_check_visible('{oid}'::regclass)");
+        let object = format!("visibility map of {described}");
+        match self.session.value::<u64>(&check).await {
+            Ok(0) => {}
+            Ok(rows) => findings
+                .differences
+                .push((at, format!("{object}: {rows} rows are wrongly marked as visible"))),
+            Err(why) => findings.not_compared.push((at, format!("{object}: {why}"))),
+        }
     }
 }

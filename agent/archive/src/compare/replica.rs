@@ -1,4 +1,8 @@
-//! The replica's part of a comparison: repeats each reading of the primary, and judges the result.
+//! The replica's part of a comparison with the primary (see the parent module). The replica is a standby or a restored
+//! backup. It repeats each `Reading` of the primary, and records whether the result is equal.
+//!
+//! Tables are read with the primary's snapshot. Sequences ignore snapshots, so one that seems to differ stays *open*
+//! until further readings on the primary confirm the difference.
 
 use super::CompareError;
 use super::indexes::{self, Extensions};
@@ -6,6 +10,7 @@ use super::primary::{Purpose, Reading, Request};
 use super::remote::Readings;
 use super::report::Findings;
 use super::server::{Reader, Server};
+use super::snapshot::Snapshot;
 use super::tables::{Blocks, Digest, Relation, SequenceValue, Table};
 use crate::Archive;
 use agent_core::cluster::TablePosition;
@@ -44,10 +49,13 @@ struct OpenSequence {
     at: TablePosition,
     object: String,
     relation: Relation,
+    /// The primary's logged value before the replica's position.
     before: i128,
     /// The primary's value at the replica's position, if the replica has stopped there.
     after: Option<i128>,
+    /// The value that the primary had last returned at the time of `before`.
     last_value: Option<i128>,
+    /// The replica's logged value.
     found: i128,
 }
 
@@ -94,21 +102,7 @@ impl Replica {
                 name,
                 snapshot,
                 pin,
-            } => {
-                (self.database, self.abandoned) = (None, None);
-                match self.server.import(&name, &snapshot, pin).await {
-                    Ok(reader) => self.database = Some(Database { oid, name, reader }),
-                    Err(why) => {
-                        let at = TablePosition {
-                            database: oid,
-                            ..TablePosition::default()
-                        };
-                        self.findings
-                            .not_compared
-                            .push((at, format!("database \"{name}\": {why}")));
-                    }
-                }
-            }
+            } => self.enter_database(oid, name, &snapshot, pin).await,
             Reading::Sequence {
                 relation,
                 before,
@@ -131,6 +125,29 @@ impl Replica {
         }
     }
 
+    /// Opens the database that the following readings belong to, with the primary's snapshot.
+    async fn enter_database(&mut self, oid: u32, name: String, snapshot: &Snapshot, pin: u32) {
+        self.database = None;
+        self.abandoned = None;
+        match self.server.import(&name, snapshot, pin).await {
+            Ok(reader) => self.database = Some(Database { oid, name, reader }),
+            Err(why) => {
+                let at = TablePosition {
+                    database: oid,
+                    ..TablePosition::default()
+                };
+                let text = format!("database \"{name}\": {why}");
+                self.findings.not_compared.push((at, text));
+            }
+        }
+    }
+
+    fn record_sequence(&mut self, at: TablePosition, object: &str, result: Result<Verdict, CompareError>) {
+        if self.record(at, object, result) {
+            self.findings.sequences += 1;
+        }
+    }
+
     /// Records anything but equality, and returns whether the object is equal.
     fn record(&mut self, at: TablePosition, object: &str, result: Result<Verdict, CompareError>) -> bool {
         match result {
@@ -147,10 +164,8 @@ impl Replica {
             return;
         };
         let result = judge_range(&database.reader, &table, blocks, expected, names_changed).await;
-        let (at, name) = (
-            database.position(&table.relation, blocks.first),
-            database.name.clone(),
-        );
+        let at = database.position(&table.relation, blocks.first);
+        let name = database.name.clone();
         if !self.record(at, &table.relation.describe("table", &name), result) {
             self.abandoned = Some(at.table);
             return;
@@ -176,33 +191,28 @@ impl Replica {
         let Some(database) = &self.database else {
             return;
         };
-        let (at, object) = (
-            database.position(&relation, 0),
-            relation.describe("sequence", &database.name),
-        );
+        let at = database.position(&relation, 0);
+        let object = relation.describe("sequence", &database.name);
         let found = database.reader.query(&relation.logged_value_query()).await;
         let found = found.and_then(SequenceValue::from_rows).map(|value| value.logged);
-        let result = match (relation.is_redefined(&database.reader).await, found) {
-            (Ok(true), _) => Err(CompareError::Redefined),
-            (Err(why), _) => Err(why),
-            (_, Err(error)) => judge_error(error),
-            (_, Ok(found)) => match judge_sequence(before, found, after.unwrap_or(before)) {
-                Ok(Verdict::Different(_)) => {
-                    return self.open_sequences.push(OpenSequence {
-                        at,
-                        object,
-                        relation,
-                        before,
-                        after,
-                        last_value,
-                        found,
-                    });
-                }
-                result => result,
-            },
+        let found = match (relation.is_redefined(&database.reader).await, found) {
+            (Ok(false), Ok(found)) => found,
+            (Ok(false), Err(error)) => return self.record_sequence(at, &object, judge_error(error)),
+            (Ok(true), _) => return self.record_sequence(at, &object, Err(CompareError::Redefined)),
+            (Err(why), _) => return self.record_sequence(at, &object, Err(why)),
         };
-        let is_equal = self.record(at, &object, result);
-        self.findings.sequences += u64::from(is_equal);
+        match judge_sequence(before, found, after.unwrap_or(before)) {
+            Ok(Verdict::Different(_)) => self.open_sequences.push(OpenSequence {
+                at,
+                object,
+                relation,
+                before,
+                after,
+                last_value,
+                found,
+            }),
+            result => self.record_sequence(at, &object, result),
+        }
     }
 
     /// Reads the open sequences on the primary until each is right, has been used, or is confirmed to differ.
@@ -211,22 +221,15 @@ impl Replica {
             let Some(from) = self.open_sequences.first().map(|open| open.at) else {
                 return;
             };
-            let request = Request {
-                purpose: Purpose::Sequences,
-                from,
-                budget: Duration::ZERO,
-            };
-            let later = async { Readings::request(archive, request).await?.collect().await }.await;
+            let later = read_primary_sequences(archive, from).await;
             for open in std::mem::take(&mut self.open_sequences) {
-                match later
-                    .as_deref()
-                    .map_or(Err(CompareError::NoReply), |later| open.judge(later))
-                {
+                let result = match &later {
+                    Ok(later) => open.judge(later),
+                    Err(_) => Err(CompareError::NoReply),
+                };
+                match result {
                     Ok(Verdict::Different(_)) if readings_left > 0 => self.open_sequences.push(open),
-                    result => {
-                        let is_equal = self.record(open.at, &open.object, result);
-                        self.findings.sequences += u64::from(is_equal);
-                    }
+                    result => self.record_sequence(open.at, &open.object, result),
                 }
             }
             if !self.open_sequences.is_empty() {
@@ -237,10 +240,8 @@ impl Replica {
 
     /// Checks the indexes of the equal tables of a standby, with the extension that its databases already have.
     pub(super) async fn check_standby_indexes(&mut self, deadline: Instant) {
-        let (tables, extensions) = (
-            std::mem::take(&mut self.equal_tables),
-            Extensions::Existing { deadline },
-        );
+        let tables = std::mem::take(&mut self.equal_tables);
+        let extensions = Extensions::Existing { deadline };
         indexes::check(&self.server, &tables, extensions, &mut self.findings).await;
     }
 
@@ -279,6 +280,21 @@ impl OpenSequence {
     }
 }
 
+/// Reads the sequences of the database at `from` on the primary again.
+async fn read_primary_sequences(
+    archive: &Archive,
+    from: TablePosition,
+) -> Result<Vec<Reading>, CompareError> {
+    let request = Request {
+        purpose: Purpose::Sequences,
+        from,
+        budget: Duration::ZERO,
+    };
+    Readings::request(archive, request).await?.collect().await
+}
+
+/// Compares a range of blocks with the primary's digest. `names_changed` means that DDL on the primary may have changed
+/// how the table's values are printed.
 async fn judge_range(
     reader: &Reader,
     table: &Table,

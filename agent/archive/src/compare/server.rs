@@ -1,4 +1,9 @@
-//! The sessions of one comparison on one server, and the watchdog that makes them yield to everything else.
+//! The sessions that one comparison opens on one server (see the parent module), and the watchdog that cancels them as
+//! soon as they block another process.
+//!
+//! A `Session` runs plain queries, and a `Reader` keeps one snapshot. The *pin* is the primary's open transaction that
+//! keeps the snapshot's row versions from being removed. The *anchor* is the replica's transaction whose exported
+//! snapshot file is rewritten to import the primary's.
 
 use super::snapshot::Snapshot;
 use super::{CompareError, role};
@@ -17,6 +22,8 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// also read after this many intervals without any waiter.
 const INTERVALS_PER_LOCK_CHECK: u32 = 25;
 
+/// The wait events of a replay that waits for a session.
+const CONFLICTS: &str = "'RecoveryConflictSnapshot', 'RecoveryConflictTablespace'";
 /// The settings of all sessions, besides the usual overrides.
 const SETTINGS: [&str; 8] = [
     "row_security=off",
@@ -146,7 +153,6 @@ impl Server {
 /// Cancels a read whose lock another process waits for. Terminates a session whose snapshot or connection is waited
 /// for, as by `CREATE INDEX CONCURRENTLY`, `DROP DATABASE` or replay.
 async fn watch(session: Session, name: String, mut ended: oneshot::Receiver<()>) {
-    const CONFLICTS: &str = "'RecoveryConflictSnapshot', 'RecoveryConflictTablespace'";
     let ours = format!(
         "SELECT pid, datid, backend_xmin, query FROM pg_stat_activity WHERE application_name = {} \
          AND usename IN (session_user, '{COMPARE_ROLE}') AND pid <> pg_backend_pid()",
@@ -156,23 +162,7 @@ async fn watch(session: Session, name: String, mut ended: oneshot::Receiver<()>)
     let waiters = format!(
         "SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event IN ('relation', 'virtualxid', {CONFLICTS}) LIMIT 1"
     );
-    // PostgreSQL does not show whose snapshot replay waits for. It cannot be an imported one while the pin is open, and
-    // so holds back this server's `xmin`. An index check has a snapshot of its own.
-    let give_way = format!(
-        "WITH ours AS MATERIALIZED ({ours}), locks AS MATERIALIZED (SELECT * FROM pg_locks), \
-         held AS (SELECT * FROM locks WHERE granted AND pid IN (SELECT pid FROM ours)), \
-         others AS (SELECT * FROM locks WHERE pid NOT IN (SELECT pid FROM ours)) \
-         SELECT pg_cancel_backend(held.pid) FROM held JOIN others USING (locktype, database, relation) \
-          WHERE locktype = 'relation' AND NOT others.granted AND others.mode = 'AccessExclusiveLock' \
-         UNION ALL SELECT pg_terminate_backend(held.pid) FROM held JOIN others USING (virtualxid) \
-          WHERE NOT others.granted \
-         UNION ALL SELECT pg_terminate_backend(ours.pid) FROM ours JOIN others ON others.objid = ours.datid \
-          WHERE others.classid = 'pg_database'::regclass AND others.mode IN ('ShareLock', 'AccessExclusiveLock') \
-         UNION ALL SELECT CASE WHEN query ~ 'bt_index_check' THEN pg_cancel_backend(pid) \
-           WHEN age(backend_xmin) > age(pg_snapshot_xmin(pg_current_snapshot())::xid) \
-           THEN pg_terminate_backend(pid) END FROM ours \
-          WHERE EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event IN ({CONFLICTS}))"
-    );
+    let give_way = give_way_query(&ours);
     for round in (0..INTERVALS_PER_LOCK_CHECK).cycle() {
         if tokio::time::timeout(WATCH_INTERVAL, &mut ended).await.is_ok() {
             break;
@@ -189,6 +179,32 @@ async fn watch(session: Session, name: String, mut ended: oneshot::Receiver<()>)
     // A query continues after its client has left. This fails if the server has stopped, which ends the sessions too.
     let terminate = format!("SELECT pg_terminate_backend(pid) FROM ({ours}) ours");
     drop(session.query(&terminate).await);
+}
+
+/// Returns the query that cancels or terminates the blocking sessions among those that the query `ours` selects.
+fn give_way_query(ours: &str) -> String {
+    let blocks_table_lock = "SELECT pg_cancel_backend(held.pid) \
+        FROM held JOIN others USING (locktype, database, relation) \
+        WHERE locktype = 'relation' AND NOT others.granted AND others.mode = 'AccessExclusiveLock'";
+    let blocks_by_snapshot = "SELECT pg_terminate_backend(held.pid) FROM held JOIN others USING (virtualxid) \
+        WHERE NOT others.granted";
+    let blocks_by_connection = "SELECT pg_terminate_backend(ours.pid) \
+        FROM ours JOIN others ON others.objid = ours.datid \
+        WHERE others.classid = 'pg_database'::regclass AND others.mode IN ('ShareLock', 'AccessExclusiveLock')";
+    // PostgreSQL does not show whose snapshot replay waits for. It cannot be an imported one while the pin is open, and
+    // so holds back this server's `xmin`. An index check has a snapshot of its own.
+    let blocks_replay = format!(
+        "SELECT CASE WHEN query ~ 'bt_index_check' THEN pg_cancel_backend(pid) \
+         WHEN age(backend_xmin) > age(pg_snapshot_xmin(pg_current_snapshot())::xid) \
+         THEN pg_terminate_backend(pid) END FROM ours \
+         WHERE EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event IN ({CONFLICTS}))"
+    );
+    format!(
+        "WITH ours AS MATERIALIZED ({ours}), locks AS MATERIALIZED (SELECT * FROM pg_locks), \
+         held AS (SELECT * FROM locks WHERE granted AND pid IN (SELECT pid FROM ours)), \
+         others AS (SELECT * FROM locks WHERE pid NOT IN (SELECT pid FROM ours)) \
+         {blocks_table_lock} UNION ALL {blocks_by_snapshot} UNION ALL {blocks_by_connection} UNION ALL {blocks_replay}"
+    )
 }
 
 /// A session whose `search_path` is `pg_catalog`.

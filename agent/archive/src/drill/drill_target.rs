@@ -40,36 +40,51 @@ pub(crate) fn choose(
     which: DrillTarget,
     random: impl Fn(RangeInclusive<u64>) -> u64,
 ) -> Result<(RestorePlan, Lsn), DrillError> {
-    let planned = |target: RecoveryTarget, id: Option<&str>| {
-        plan(entries, archived, &target, id, None).map_err(DrillError::Plan)
-    };
-    // A plan's `reach_at` is the timeline and the number of the last WAL segment that recovery can reach.
-    let segment_bytes = archived.segment_bytes.max(1);
-    if which == DrillTarget::Newest {
-        // A restore would avoid an unreliable backup, but a drill must test it again.
-        let id = planned(RecoveryTarget::Immediate, None)?.backup;
-        let newest = planned(RecoveryTarget::Latest, Some(&id))?;
-        let expected = Lsn(newest.reach_at.1.saturating_mul(segment_bytes));
-        return Ok((newest, expected));
+    match which {
+        DrillTarget::Newest => choose_newest(entries, archived),
+        DrillTarget::Older => choose_older(entries, archived, random),
     }
+}
+
+fn choose_newest(entries: &[BackupMetadata], archived: &Inventory) -> Result<(RestorePlan, Lsn), DrillError> {
+    // A restore would avoid an unreliable backup, but a drill must test it again.
+    let id = plan(entries, archived, &RecoveryTarget::Immediate, None, None)?.backup;
+    let newest = plan(entries, archived, &RecoveryTarget::Latest, Some(&id), None)?;
+    let (_, last_segment) = newest.reach_at;
+    Ok((newest, segment_start(last_segment, archived)))
+}
+
+fn choose_older(
+    entries: &[BackupMetadata],
+    archived: &Inventory,
+    random: impl Fn(RangeInclusive<u64>) -> u64,
+) -> Result<(RestorePlan, Lsn), DrillError> {
     // Pick any complete backup except the newest, unless that is the only one.
     let complete = complete_backups(entries, archived);
     let last_older_index = complete.len().saturating_sub(2) as u64;
     let index = usize::try_from(random(0..=last_older_index)).unwrap_or(0);
     let chosen = complete.get(index).ok_or(DrillError::NoCompleteBackup)?;
     // Plan to the backup's end first, because a later gap would reject a plan to the end of the archive.
-    let immediate = planned(RecoveryTarget::Immediate, Some(&chosen.id))?;
+    let plan_to = |target: RecoveryTarget| {
+        plan(entries, archived, &target, Some(&chosen.id), None).map_err(DrillError::Plan)
+    };
+    let immediate = plan_to(RecoveryTarget::Immediate)?;
     let next = complete
         .get(index + 1)
         .map(|next| archived.segment_number(next.stop));
     // The target is the start of a random segment after this backup, and no later than the end of the next backup.
     let first = archived.segment_number(chosen.stop) + 1;
-    let last = immediate.reach_at.1.min(next.unwrap_or(u64::MAX));
+    let (_, last_reachable) = immediate.reach_at;
+    let last = next.map_or(last_reachable, |next| next.min(last_reachable));
     if first > last {
         return Ok((immediate, chosen.stop));
     }
-    let target = Lsn(random(first..=last).saturating_mul(segment_bytes));
-    Ok((planned(RecoveryTarget::Lsn(target), Some(&chosen.id))?, target))
+    let target = segment_start(random(first..=last), archived);
+    Ok((plan_to(RecoveryTarget::Lsn(target))?, target))
+}
+
+fn segment_start(number: u64, archived: &Inventory) -> Lsn {
+    Lsn(number.saturating_mul(archived.segment_bytes.max(1)))
 }
 
 /// Resolves the LSN that [`choose`] has picked to a WAL record, as a restore would. Moves it before a `DROP DATABASE`

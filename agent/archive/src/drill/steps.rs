@@ -1,9 +1,14 @@
-//! The steps of a restore drill: choose a backup, restore it, recover it and check it.
+//! The steps of a restore drill (a test restore into a temporary directory): choose a backup, restore it, recover it
+//! and check it.
+//!
+//! A drill can also compare the restored data with the primary's. It then reads the primary's tables first (the
+//! `reference`), and its recovery pauses at the position of that reading.
 
 use super::comparison::{read_primary, recover};
 use super::drill_target::{DrillTarget, choose, resolve};
 use super::error::DrillError;
 use super::temp_server::{TempServer, pause_settings, promote_settings};
+use super::temp_server_client::TempServerClient;
 use super::{DrillResult, DrillScope, checks};
 use crate::Archive;
 use crate::compare::report::{DIFFERENT, Findings, Subject};
@@ -58,31 +63,14 @@ pub(super) async fn execute(
     let mut temp_server = TempServer::create(&archive.config, archive.source.superuser(), major, lock)?;
     let data = temp_server.data();
     let backup_chain = chain(&choice.all_backups, &backup.id).ok_or(DrillError::ParentMissing)?;
-    let mut configs = archive.config.repositories.iter();
-    let config = configs.find(|config| config.name == source.repository.name());
-    let mut setup = RecoverySetup {
-        data: &data,
-        config: config.ok_or(DrillError::RepositoryRemoved)?,
-        repository: &source.repository,
-        incarnation: &source.incarnation,
-        inventory: &choice.archived,
-        plan: &choice.plan,
-        backup,
-        is_temporary: true,
-    };
+    let mut setup = recovery_setup(archive, source, &choice, &data)?;
     let pgctl = command::installed_program("pgctl", "restore drills")?;
-    let chain_bytes: u64 = backup_chain.iter().map(|part| part.bytes).sum();
-    check_free_space(&setup, chain_bytes.max(backup.source_bytes()))?;
-    let (_, tablespaces) = restored_sizes(&backup_chain);
-    let mappings = temp_server.tablespace_mappings(&tablespaces)?;
+    let mappings = plan_file_locations(&setup, &temp_server, &backup_chain)?;
     on_phase(DrillPhase::Restoring);
     restore(archive, &source.repository, backup, &data, &mappings, result).await?;
 
     // Read the primary's tables, and recover to their position. If that fails, recover to the end of the archive.
-    let subject = Subject::Backup {
-        id: backup.id.clone(),
-        chain: backup_chain.first().map_or(&backup.id, |full| &full.id).clone(),
-    };
+    let subject = comparison_subject(backup, &backup_chain);
     let state = consensus.state();
     let start = Findings::continuing(&state, &subject);
     let mut reference = None;
@@ -91,7 +79,9 @@ pub(super) async fn execute(
         reference = Some(read_primary(archive, &state, &setup, start.from).await);
     }
     let settings = if let Some(Ok(reference)) = &reference {
-        (setup.plan, setup.inventory, required_lsn) = (&reference.plan, &reference.inventory, reference.lsn);
+        setup.plan = &reference.plan;
+        setup.inventory = &reference.inventory;
+        required_lsn = reference.lsn;
         result.set_plan(setup.plan, required_lsn);
         check_free_space(&setup, 0)?;
         pause_settings()
@@ -110,17 +100,90 @@ pub(super) async fn execute(
     let recovered = recover(&mut temp_server, archive, reference, start, &on_phase).await?;
     result.recovery_ms = elapsed_ms(begun + recovered.comparison_time);
     if let Some(findings) = recovered.findings {
-        let comparison = findings.publish(archive, consensus, &subject).await;
-        let comparison = result.comparison.insert(comparison);
-        if comparison.outcome == DIFFERENT {
-            return Err(DrillError::Differs(comparison.summary.clone()));
-        }
+        publish_comparison(archive, consensus, findings, &subject, result).await?;
     }
 
     on_phase(DrillPhase::Checking);
+    run_checks(
+        archive,
+        &temp_server,
+        &recovered.server,
+        &plan,
+        required_lsn,
+        result,
+    )
+    .await
+}
+
+/// Describes the recovery of `choice` in the directory `data`.
+fn recovery_setup<'a>(
+    archive: &'a Archive,
+    source: &'a Source,
+    choice: &'a Choice,
+    data: &'a Path,
+) -> Result<RecoverySetup<'a>, DrillError> {
+    let mut configs = archive.config.repositories.iter();
+    let config = configs.find(|config| config.name == source.repository.name());
+    Ok(RecoverySetup {
+        data,
+        config: config.ok_or(DrillError::RepositoryRemoved)?,
+        repository: &source.repository,
+        incarnation: &source.incarnation,
+        inventory: &choice.archived,
+        plan: &choice.plan,
+        backup: &choice.backup,
+        is_temporary: true,
+    })
+}
+
+/// Checks that the backup fits into the temporary directory, and maps its tablespaces into that directory.
+fn plan_file_locations(
+    setup: &RecoverySetup<'_>,
+    temp_server: &TempServer,
+    backup_chain: &[&BackupMetadata],
+) -> Result<Vec<TablespaceMapping>, DrillError> {
+    let chain_bytes: u64 = backup_chain.iter().map(|part| part.bytes).sum();
+    check_free_space(setup, chain_bytes.max(setup.backup.source_bytes()))?;
+    let (_, tablespaces) = restored_sizes(backup_chain);
+    Ok(temp_server.tablespace_mappings(&tablespaces)?)
+}
+
+/// Names the backup for a comparison. `backup_chain` starts with the full backup that it is based on.
+fn comparison_subject(backup: &BackupMetadata, backup_chain: &[&BackupMetadata]) -> Subject {
+    Subject::Backup {
+        id: backup.id.clone(),
+        chain: backup_chain.first().map_or(&backup.id, |full| &full.id).clone(),
+    }
+}
+
+/// Records the findings in the cluster state and in `result`. Fails if the backup differs from the primary.
+async fn publish_comparison(
+    archive: &Archive,
+    consensus: &dyn Consensus,
+    findings: Findings,
+    subject: &Subject,
+    result: &mut DrillResult,
+) -> Result<(), DrillError> {
+    let comparison = findings.publish(archive, consensus, subject).await;
+    let comparison = result.comparison.insert(comparison);
+    if comparison.outcome == DIFFERENT {
+        return Err(DrillError::Differs(comparison.summary.clone()));
+    }
+    Ok(())
+}
+
+/// Checks the position and the data of the recovered server.
+async fn run_checks(
+    archive: &Archive,
+    temp_server: &TempServer,
+    client: &TempServerClient,
+    plan: &RestorePlan,
+    required_lsn: Lsn,
+    result: &mut DrillResult,
+) -> Result<(), DrillError> {
     let begun = Instant::now();
-    let reached = checks::check_position(&recovered.server, &plan, required_lsn, result).await?;
-    checks::check_data(archive, &temp_server, &recovered.server, reached, result).await?;
+    let reached = checks::check_position(client, plan, required_lsn, result).await?;
+    checks::check_data(archive, temp_server, client, reached, result).await?;
     result.checks_ms = elapsed_ms(begun);
     Ok(())
 }

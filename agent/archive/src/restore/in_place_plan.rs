@@ -207,6 +207,7 @@ struct RepositoryPlan {
     /// cluster is down.
     target: RestoreTarget,
     tablespaces: Vec<Tablespace>,
+    /// Orders the repositories: a greater value means a later history.
     recency: (Option<TimelineId>, Lsn),
     replay: Replay,
 }
@@ -282,6 +283,26 @@ impl Candidates<'_> {
         }
     }
 
+    /// Describes the plan, with a duration that is estimated from the last drill (a test restore).
+    async fn describe_with_estimate(
+        &self,
+        planned: &RestorePlan,
+        backup: &BackupMetadata,
+        total_bytes: u64,
+    ) -> Vec<String> {
+        // An unreadable drill result must not prevent the restore.
+        let speed = latest_drill_speed(self.repository, self.incarnation)
+            .await
+            .ok()
+            .flatten();
+        let estimate = RestoreEstimate::new(planned, backup, total_bytes, self.archived, speed.as_ref());
+        let mut lines = [describe(planned, backup, self.archived), estimate.lines()].concat();
+        if let Some(found) = repository::unreliable(self.backups, &backup.id) {
+            lines.push(format!("WARNING   {found}"));
+        }
+        lines
+    }
+
     /// Stores the choices of `planned` in `target`, so that planning it again has the same result.
     async fn pin_choices(
         &self,
@@ -339,6 +360,33 @@ fn position_of(planned: &RestorePlan, stop: StopPoint) -> RestoreTarget {
     }
 }
 
+/// A target time that was replaced by the LSN at which it stops.
+struct ConvertedTime {
+    target: RestoreTarget,
+    /// A line for the plan's description.
+    explanation: String,
+}
+
+/// Converts a target time with microseconds to an LSN, because the replicated state cannot hold them. Returns `None`
+/// for any other target.
+fn convert_exact_time(requested: &Requested, planned: &RestorePlan) -> Option<ConvertedTime> {
+    let RecoveryTarget::Time(us) = requested.point() else {
+        return None;
+    };
+    if requested.microseconds == 0 {
+        return None;
+    }
+    let target = position_of(planned, planned.stop?);
+    // An exclusive target omits a commit at exactly that time, so it is one microsecond earlier.
+    let last_included_us = us - i64::from(requested.target.exclusive);
+    let explanation = format!(
+        "stops     {}, the first commit after {}",
+        describe_target(&target),
+        show_time_exactly(last_included_us)
+    );
+    Some(ConvertedTime { target, explanation })
+}
+
 /// Plans the restore from one repository. If `major` is set, the backup must be of that PostgreSQL major version.
 async fn plan_from_repository(
     repository: &Repository,
@@ -368,31 +416,14 @@ async fn plan_from_repository(
     check_version(backup_metadata, major)?;
     check_pause(repository, incarnation, &archived, (&planned, backup_metadata)).await?;
     let recovery_plan = RecoveryPlan::from_plan(&planned, repository, incarnation, &archived);
-    // Describe the plan, with a duration that is estimated from the last drill (a test restore). An unreadable drill
-    // result must not prevent the restore.
-    let speed = latest_drill_speed(repository, incarnation).await.ok().flatten();
-    let total_bytes = tablespaces
-        .iter()
-        .fold(bytes, |sum, tablespace| sum + tablespace.bytes);
-    let estimate = RestoreEstimate::new(&planned, backup_metadata, total_bytes, &archived, speed.as_ref());
-    let mut lines = [describe(&planned, backup_metadata, &archived), estimate.lines()].concat();
-    lines.extend(
-        repository::unreliable(&all_backups, &backup_metadata.id).map(|found| format!("WARNING   {found}")),
-    );
+    let total_bytes = bytes + tablespaces.iter().map(|it| it.bytes).sum::<u64>();
+    let mut lines = candidates
+        .describe_with_estimate(&planned, backup_metadata, total_bytes)
+        .await;
     let mut resolved_target = candidates.pin_choices(&recovery_target, target, &planned).await;
-    // The replicated state cannot hold microseconds, so convert such a target time to an LSN.
-    if let RecoveryTarget::Time(us) = &recovery_target
-        && requested.microseconds > 0
-        && let Some(stop) = planned.stop
-    {
-        // An exclusive target omits a commit at exactly that time, so it is one microsecond earlier.
-        let last_included_us = us - i64::from(target.exclusive);
-        resolved_target = position_of(&planned, stop);
-        lines.push(format!(
-            "stops     {}, the first commit after {}",
-            describe_target(&resolved_target),
-            show_time_exactly(last_included_us)
-        ));
+    if let Some(converted) = convert_exact_time(requested, &planned) {
+        resolved_target = converted.target;
+        lines.push(converted.explanation);
     }
     let recency = planned.recency(&archived);
     let for_agent = PlannedRestore {

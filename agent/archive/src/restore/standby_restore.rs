@@ -28,6 +28,13 @@ use std::time::Duration;
 /// How long a restore waits for an unavailable store.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// The backup that one repository offers for a new standby.
+struct RankedBackup {
+    /// Orders the repositories: a greater value means a later history.
+    recency: (Option<TimelineId>, Lsn),
+    backup: BackupMetadata,
+}
+
 impl Archive {
     /// Returns the backup to use for a new standby, from the repository with the latest history. If none has one, the
     /// error of any repository that failed is returned.
@@ -45,8 +52,8 @@ impl Archive {
                 Err(error) => last_error = Some(error),
             }
         }
-        match found.into_iter().max_by_key(|(recency, _)| *recency) {
-            Some((_, entry)) => Ok(Some(entry)),
+        match found.into_iter().max_by_key(|ranked| ranked.recency) {
+            Some(ranked) => Ok(Some(ranked.backup)),
             None => last_error.map_or(Ok(None), Err),
         }
     }
@@ -109,36 +116,42 @@ impl Archive {
                 delta: false,
                 seed: seed.clone(),
             };
-            let mut restored_bytes = 0;
-            let report = |bytes| {
-                restored_bytes += bytes;
-                progress(restored_bytes, entry.source_bytes());
+            let Err(error) = restore_from(&opened.plain, &entry, destination, progress).await else {
+                return Ok(());
             };
-            let repository = opened.plain.with_retry_time(OUTAGE_TIMEOUT);
-            match restore(&repository, &entry, destination, report, |_| Ok(())).await {
-                Ok(stats) => {
-                    tracing::info!(
-                        backup = id,
-                        files = stats.files,
-                        bytes = stats.bytes,
-                        reused = stats.kept_bytes,
-                        "restored backup"
-                    );
-                    return Ok(());
-                }
-                Err(error) => {
-                    tracing::warn!(backup = id, %error, "could not restore backup; trying the next repository");
-                    // The partially restored files may be the cause, so the next attempt starts with an empty
-                    // directory.
-                    if matches!(error, Error::Refused { .. } | Error::File { .. }) {
-                        clear_directory(&into).map_err(FileError::at(&into))?;
-                    }
-                    last_error = error.into();
-                }
+            tracing::warn!(backup = id, %error, "could not restore backup; trying the next repository");
+            // The partially restored files may be the cause, so the next attempt starts with an empty directory.
+            if matches!(error, Error::Refused { .. } | Error::File { .. }) {
+                clear_directory(&into).map_err(FileError::at(&into))?;
             }
+            last_error = error.into();
         }
         Err(last_error)
     }
+}
+
+/// Restores the backup `entry` from one repository, and reports the progress.
+async fn restore_from(
+    repository: &Repository,
+    entry: &BackupMetadata,
+    destination: Destination<'_>,
+    progress: &RestoreProgress,
+) -> Result<(), Error> {
+    let mut restored_bytes = 0;
+    let report = |bytes| {
+        restored_bytes += bytes;
+        progress(restored_bytes, entry.source_bytes());
+    };
+    let repository = repository.with_retry_time(OUTAGE_TIMEOUT);
+    let stats = restore(&repository, entry, destination, report, |_| Ok(())).await?;
+    tracing::info!(
+        backup = entry.id,
+        files = stats.files,
+        bytes = stats.bytes,
+        reused = stats.kept_bytes,
+        "restored backup"
+    );
+    Ok(())
 }
 
 fn clear_directory(directory: &std::path::Path) -> std::io::Result<()> {
@@ -185,7 +198,7 @@ async fn newest_complete_in(
     repository: &Repository,
     incarnation: &IncarnationKey,
     major: u32,
-) -> Result<Option<((Option<TimelineId>, Lsn), BackupMetadata)>, Error> {
+) -> Result<Option<RankedBackup>, Error> {
     let entries = usable_backups(repository, incarnation).await?;
     let is_eligible = |entry: &&BackupMetadata| can_seed_standby(entry, &entries, major);
     let mut candidates: Vec<&BackupMetadata> = entries.iter().rev().filter(is_eligible).collect();
@@ -210,7 +223,10 @@ async fn newest_complete_in(
             Some(&entry.id),
             None,
         ) {
-            return Ok(Some((planned.recency(&archived), entry.clone())));
+            return Ok(Some(RankedBackup {
+                recency: planned.recency(&archived),
+                backup: entry.clone(),
+            }));
         }
     }
     Ok(None)

@@ -68,6 +68,13 @@ pub(crate) struct Pusher {
 type Outcome = Result<PutOutcome, Arc<PushError>>;
 type PendingPush = Shared<BoxFuture<'static, Outcome>>;
 
+/// The result of one request of the server.
+struct Attempt {
+    outcome: Outcome,
+    /// Whether the backlog exceeded `wal_queue_max_bytes` at the last check, which allows a discard.
+    is_over_limit: bool,
+}
+
 /// A push that was started before the server requested it.
 struct EarlyPush {
     /// The state of the file when the push started.
@@ -147,24 +154,10 @@ impl Pusher {
             self.note_failure(path, &error);
             return Err(Arc::new(error));
         };
-        let (next, waiting_segments) = self.backlog_after(name);
-        let mut is_over_limit = self.exceeds_queue_limit(waiting_segments);
-        let is_stopping = self.source.identity().is_some_and(|(_, stopping)| stopping);
-        let stalled = self.uploads.stalled().filter(|_| is_over_limit && !is_stopping);
-        let outcome = if let Some(repository) = stalled {
-            // Another upload would only hold another segment in memory.
-            Err(Arc::new(PushError::Stalled(repository)))
-        } else if is_stopping {
-            let bounded = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.begin_push(name, &next)).await;
-            bounded.unwrap_or_else(|_| {
-                Err(Arc::new(PushError::ShuttingDown {
-                    name: name.to_string(),
-                }))
-            })
-        } else {
-            let pending = self.begin_push(name, &next);
-            self.wait_within_limit(name, pending, &mut is_over_limit).await
-        };
+        let Attempt {
+            outcome,
+            is_over_limit,
+        } = self.attempt(name).await;
         // Nothing is being archived ahead, so free the spare buffers.
         if self.ahead.lock().is_empty() {
             self.spare_buffers.lock().clear();
@@ -191,6 +184,35 @@ impl Pusher {
         }
     }
 
+    /// Archives the requested file. The wait is limited while the server shuts down or the backlog is over its limit.
+    async fn attempt(self: &Arc<Self>, name: WalName) -> Attempt {
+        let (next, waiting_segments) = self.backlog_after(name);
+        let is_over_limit = self.exceeds_queue_limit(waiting_segments);
+        let is_stopping = self.source.identity().is_some_and(|(_, stopping)| stopping);
+        let stalled = self.uploads.stalled();
+        if is_stopping {
+            let bounded = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.begin_push(name, &next)).await;
+            let timed_out = || {
+                Arc::new(PushError::ShuttingDown {
+                    name: name.to_string(),
+                })
+            };
+            return Attempt {
+                outcome: bounded.unwrap_or_else(|_| Err(timed_out())),
+                is_over_limit,
+            };
+        }
+        if is_over_limit && let Some(repository) = stalled {
+            // Another upload would only hold another segment in memory.
+            return Attempt {
+                outcome: Err(Arc::new(PushError::Stalled(repository))),
+                is_over_limit,
+            };
+        }
+        let pending = self.begin_push(name, &next);
+        self.wait_within_limit(name, pending, is_over_limit).await
+    }
+
     fn log_failure(&self, name: WalName, error: &PushError) {
         // These are expected while the agent starts or stops, or the primary changes.
         let is_expected = matches!(
@@ -204,6 +226,7 @@ impl Pusher {
         }
     }
 
+    /// Returns the files to archive ahead of their requests, and the number of waiting segments.
     fn backlog_after(&self, name: WalName) -> (Vec<WalName>, usize) {
         self.backlog
             .lock()

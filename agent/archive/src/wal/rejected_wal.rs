@@ -8,10 +8,24 @@ use crate::wal::push::Pusher;
 use crate::wal::timeline_check::TimelineStatus;
 use agent_core::cluster::EventKind;
 use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId};
-use repository::{Error, IncarnationKey, PutOutcome, Repository, WalFileContent, WalName, has_pages_of};
+use repository::{
+    Error, IncarnationKey, PutOutcome, Repository, Segment, WalFileContent, WalName, WalSource, has_pages_of,
+};
 use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
+
+/// What recovery needs of a file with the name of the invalid one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Need {
+    /// Every repository must already have an intact copy.
+    IntactCopy,
+    /// No recovery reads the file. It is only saved for inspection.
+    Unused,
+    /// The file is past a fork and has no pages of its segment, so there is nothing to keep. A standby that fetches the
+    /// fork's segment under the new timeline's name leaves such a file behind.
+    Recycled,
+}
 
 /// The invalid file, and the newest timeline history next to it in `pg_wal`.
 struct LocalFile {
@@ -26,6 +40,26 @@ impl LocalFile {
             .as_ref()
             .and_then(|history| history.end_of(timeline));
         fork.is_some_and(|fork| end > fork)
+    }
+
+    /// Classifies this file as `segment`, which ends at `end` and has `status` according to the replicated state.
+    fn need_as_segment(
+        &self,
+        segment: Segment,
+        segment_bytes: u64,
+        end: Lsn,
+        status: TimelineStatus,
+    ) -> Need {
+        // Also consult the local history. The replicated state lacks old timelines and, in a standby cluster, those of
+        // the source cluster.
+        let is_past_fork = status == TimelineStatus::Diverged || self.is_past_fork(segment.timeline, end);
+        if !is_past_fork {
+            Need::IntactCopy
+        } else if has_pages_of(segment, segment_bytes, &self.content) {
+            Need::Unused
+        } else {
+            Need::Recycled
+        }
     }
 }
 
@@ -48,62 +82,50 @@ impl Pusher {
         let (usable, repository_error) = self.repository_set.usable(&incarnation).await;
         let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.wal).collect();
 
-        // Decide whether any recovery needs a file of this name. If so, every repository must already have an intact
-        // copy.
-        let is_needed = match name {
+        let need = match name {
             WalName::Segment(segment) => {
                 let end = Lsn(segment.start(segment_bytes).0.saturating_add(segment_bytes));
                 let status = self
                     .timeline_status(segment.timeline, end, &view, &incarnation, &repositories)
                     .await?;
-                // Also consult the local history. The replicated state lacks old timelines and, in a standby cluster,
-                // those of the source cluster.
-                let is_past_fork =
-                    status == TimelineStatus::Diverged || local.is_past_fork(segment.timeline, end);
-                if is_past_fork && !has_pages_of(segment, segment_bytes, &local.content) {
-                    // The file has no pages of this segment, so there is nothing to keep. A standby that fetches the
-                    // fork's segment under the new timeline's name leaves such a file behind.
-                    tracing::info!(file = %name, "skipping a recycled WAL segment past the end of its timeline");
-                    return Ok(PutOutcome::AlreadyStored);
-                }
-                !is_past_fork
+                local.need_as_segment(segment, segment_bytes, end, status)
             }
-            WalName::History(_) => true,
-            WalName::Partial(_) | WalName::Label(..) => false,
+            WalName::History(_) => Need::IntactCopy,
+            WalName::Partial(_) | WalName::Label(..) => Need::Unused,
         };
+        if need == Need::Recycled {
+            tracing::info!(file = %name, "skipping a recycled WAL segment past the end of its timeline");
+            return Ok(PutOutcome::AlreadyStored);
+        }
+
         // All repositories must be available for the remaining steps.
         if let Some(error) = repository_error {
             return Err(error.into());
         }
         for repository in &repositories {
-            if is_needed && !has_intact_copy(repository, &incarnation, system_id, name).await? {
+            if need == Need::IntactCopy && !has_intact_copy(repository, &incarnation, system_id, name).await?
+            {
                 return Err(PushError::Rejected(Arc::clone(rejection)));
             }
         }
         let source = self.wal_source(incarnation, &view);
-        let mut key = None;
-        for repository in &repositories {
-            key = Some(
-                repository
-                    .quarantine_wal(name, local.content.clone(), &source)
-                    .await?,
-            );
-        }
-        // Without any repository, the file could not be saved.
-        let Some(key) = key else {
-            return Err(PushError::Rejected(Arc::clone(rejection)));
+        let key = quarantine_in_each(&repositories, name, &local.content, &source).await?;
+        let key = key.ok_or_else(|| PushError::Rejected(Arc::clone(rejection)))?;
+        self.report_quarantined(rejection, need, &key);
+        Ok(PutOutcome::AlreadyStored)
+    }
+
+    fn report_quarantined(&self, rejection: &Error, need: Need, key: &str) {
+        let why = match need {
+            Need::IntactCopy => "every repository has an intact copy",
+            Need::Unused | Need::Recycled => "no recovery needs the file",
         };
-        let why = match is_needed {
-            true => "every repository has an intact copy",
-            false => "no recovery needs the file",
-        };
-        let node = &source.node;
+        let node = &self.config.node;
         let text = format!(
             "{node}: {rejection}; archiving continues because {why}. This node's file is saved as \"{key}\". \
              Check this node's disk."
         );
         self.report_damage(EventKind::WalDamaged, text);
-        Ok(PutOutcome::AlreadyStored)
     }
 
     async fn read_local_file(&self, name: WalName) -> Result<LocalFile, PushError> {
@@ -122,6 +144,20 @@ impl Pusher {
             error,
         })
     }
+}
+
+/// Saves the invalid file in every repository, and returns its key. Returns `None` if there is no repository.
+async fn quarantine_in_each(
+    repositories: &[Repository],
+    name: WalName,
+    content: &[u8],
+    source: &WalSource,
+) -> Result<Option<String>, Error> {
+    let mut key = None;
+    for repository in repositories {
+        key = Some(repository.quarantine_wal(name, content.to_vec(), source).await?);
+    }
+    Ok(key)
 }
 
 async fn has_intact_copy(

@@ -5,7 +5,7 @@
 //! names, because a node that has not seen the new timeline's history yet could replay it.
 //!
 //! A grant is the cluster's choice of a primary. It reserves a timeline, which begins at or after the grant's LSN if
-//! the promotion happens.
+//! the promotion happens. A mark is an entry in a timeline's history file that shows which grant started it.
 
 use crate::cluster_view::ArchiveView;
 use crate::wal::local_wal;
@@ -33,12 +33,17 @@ pub(crate) fn origin(data_dir: &Path, name: WalName, view: &ArchiveView) -> Orig
             segment.timeline
         }
     };
-    let local = local_wal::history(data_dir, timeline).filter(|(history, _)| !history.switches.is_empty());
-    let (Some(marks), Some((_, content))) = (&view.marks, local) else {
+    let (Some(marks), Some((history, content))) = (&view.marks, local_wal::history(data_dir, timeline))
+    else {
         return Origin::Cluster;
     };
+    // The placeholder for a skipped timeline number lists no switches.
+    if history.switches.is_empty() {
+        return Origin::Cluster;
+    }
     let found = TimelineMark::find(timeline, &String::from_utf8_lossy(&content));
-    match marks.get(&timeline).copied().flatten() {
+    let granted_mark = marks.get(&timeline).copied().flatten();
+    match granted_mark {
         Some(granted) if found != Some(granted) => Origin::Foreign,
         None if found.is_none() && timeline > view.timeline => Origin::Ungranted,
         _ => Origin::Cluster,

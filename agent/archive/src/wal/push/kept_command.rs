@@ -4,16 +4,17 @@
 //! the node that wrote a file runs the command.
 
 use super::Pusher;
+use crate::cluster_view::ArchiveView;
 use crate::wal::local_wal;
 use crate::wal::timeline_check::{Origin, TimelineStatus, classify_segment, origin};
-use pg_formats::Lsn;
-use repository::WalName;
+use pg_formats::{Lsn, TimelineId};
+use repository::{Segment, WalName};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// In the state directory.
+/// The file in the state directory that stores [`Sent`].
 const SENT_FILE: &str = "archive-command.json";
 const MAX_OTHER_FILES: usize = 200;
 
@@ -22,6 +23,7 @@ const MAX_OTHER_FILES: usize = 200;
 struct Sent {
     /// Segments are archived in the order of their names.
     last_segment: String,
+    /// History files, backup labels and partial segments, newest first.
     others: Vec<String>,
 }
 
@@ -68,31 +70,39 @@ impl Pusher {
         if view.cluster_id.is_empty() || origin(data_dir, name, &view) != Origin::Cluster {
             return None;
         }
-        let segment = match name {
-            _ if Sent::read(&self.config.state_dir).contains(name) => return Some(false),
-            WalName::Segment(segment) | WalName::Label(segment, _) => segment,
-            WalName::Partial(_) | WalName::History(_) => return Some(view.is_holder),
-        };
-        // The first primary also answers for what was written before the cluster existed.
-        let owner = view
-            .timeline_owners
-            .iter()
-            .rev()
-            .find(|(timeline, _)| *timeline <= segment.timeline);
-        let (_, is_own) = owner
-            .or(view.timeline_owners.first())
-            .filter(|_| segment.timeline <= view.timeline)?;
-        if !is_own || matches!(name, WalName::Label(..)) {
-            return Some(*is_own);
+        if Sent::read(&self.config.state_dir).contains(name) {
+            return Some(false);
+        }
+
+        /// Returns whether this node was the primary of `timeline`, or `None` if the cluster does not know that timeline yet.
+        fn was_primary_of(timeline: TimelineId, view: &ArchiveView) -> Option<bool> {
+            if timeline > view.timeline {
+                return None;
+            }
+            let owners = &view.timeline_owners;
+            let owner = owners.iter().rfind(|(reserved, _)| *reserved <= timeline);
+            // The first primary is also responsible for the WAL from before the cluster existed.
+            let (_, is_this_node) = owner.or(owners.first())?;
+            Some(*is_this_node)
+        }
+        match name {
+            WalName::Segment(segment) => self.is_own_segment(segment, &view),
+            WalName::Label(segment, _) => was_primary_of(segment.timeline, &view),
+            // The current primary sends these.
+            WalName::Partial(_) | WalName::History(_) => Some(view.is_holder),
+        }
+    }
+
+    /// Returns whether this node wrote `segment` before the cluster left its timeline, or `None` while that is unknown.
+    fn is_own_segment(&self, segment: Segment, view: &ArchiveView) -> Option<bool> {
+        if !was_primary_of(segment.timeline, view)? {
+            return Some(false);
         }
         let bytes = self.source.segment_bytes()?;
-        let history = |timeline| local_wal::history(data_dir, timeline).map(|(history, _)| history);
-        match classify_segment(
-            segment.timeline,
-            Lsn(segment.start(bytes).0 + bytes),
-            &view,
-            history,
-        ) {
+        let end = Lsn(segment.start(bytes).0 + bytes);
+        let history =
+            |timeline| local_wal::history(&self.config.data_dir, timeline).map(|(history, _)| history);
+        match classify_segment(segment.timeline, end, view, history) {
             TimelineStatus::InHistory => Some(true),
             TimelineStatus::Diverged => Some(false),
             TimelineStatus::Pending => None,

@@ -1,6 +1,10 @@
-//! While a repository fails or stalls: keeps the other repositories current, and the backlog within its limit.
+//! Handles a repository that fails or stalls.
+//!
+//! The server retries one file until every repository has it, so the later files wait in `pg_wal` (the backlog). This
+//! module *drains* the backlog into the repositories that work, and discards segments if the backlog exceeds
+//! `wal_queue_max_bytes`.
 
-use super::{Outcome, Pusher};
+use super::{Attempt, Outcome, Pusher};
 use crate::wal::counters::PushError;
 use crate::wal::ready_queue::ready_files;
 use crate::wal::stalls::STALL_TIME;
@@ -10,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// How often a push that takes long looks at the backlog.
+/// How often a slow push checks the backlog.
 const BACKLOG_POLL: Duration = Duration::from_secs(2);
 
 impl Pusher {
@@ -19,12 +23,15 @@ impl Pusher {
         self: &Arc<Self>,
         name: WalName,
         pending: impl Future<Output = Outcome>,
-        is_over_limit: &mut bool,
-    ) -> Outcome {
+        mut is_over_limit: bool,
+    ) -> Attempt {
         let (mut pending, begun) = (std::pin::pin!(pending), Instant::now());
         loop {
             if let Ok(outcome) = tokio::time::timeout(BACKLOG_POLL, &mut pending).await {
-                return outcome;
+                return Attempt {
+                    outcome,
+                    is_over_limit,
+                };
             }
             if begun.elapsed() < STALL_TIME {
                 continue;
@@ -33,11 +40,14 @@ impl Pusher {
             if let Some(repository) = &stalled {
                 self.drain_to_other_repositories(repository);
             }
-            *is_over_limit = self.exceeds_queue_limit(self.backlog_after(name).1);
-            if *is_over_limit {
-                return Err(Arc::new(
-                    stalled.map_or(PushError::Timeout(STALL_TIME), PushError::Stalled),
-                ));
+            let (_, waiting_segments) = self.backlog_after(name);
+            is_over_limit = self.exceeds_queue_limit(waiting_segments);
+            if is_over_limit {
+                let error = stalled.map_or(PushError::Timeout(STALL_TIME), PushError::Stalled);
+                return Attempt {
+                    outcome: Err(Arc::new(error)),
+                    is_over_limit,
+                };
             }
         }
     }
@@ -64,6 +74,11 @@ impl Pusher {
             let excluded = BTreeSet::from([stalled.clone()]);
             let _ = tokio::time::timeout(STALL_TIME, self.push_one(name, &excluded)).await;
         }
+        self.record_discard(name, error).await
+    }
+
+    /// Durably lists `name` as discarded because of `error`, and returns whether that succeeded.
+    async fn record_discard(self: &Arc<Self>, name: WalName, error: &PushError) -> bool {
         let pusher = Arc::clone(self);
         let recorded = tokio::task::spawn_blocking(move || pusher.discard_list.add(&name.to_string())).await;
         match recorded {
@@ -99,30 +114,30 @@ impl Pusher {
         }
         let pusher = Arc::clone(self);
         tokio::spawn(async move {
-            let mut excluded = BTreeSet::from_iter(failing);
-            let waiting = ready_files(&pusher.config.data_dir);
-            let names: BTreeSet<String> = waiting.iter().map(|it| it.name.to_string()).collect();
-            pusher.partly_archived.lock().retain(|name| names.contains(name));
-            for ready in waiting {
-                let name = ready.name.to_string();
-                if pusher.partly_archived.lock().contains(&name) {
-                    continue;
-                }
-                match pusher.push_one(ready.name, &excluded).await {
-                    Ok(_) => {
-                        pusher.partly_archived.lock().insert(name);
-                    }
-                    Err(error) => {
-                        // Exclude any other repository that fails too, and stop when none is left.
-                        let another = error.failing_repository().map(str::to_owned);
-                        excluded.extend(another);
-                        if excluded.len() >= pusher.repository_set.count() {
-                            break;
-                        }
-                    }
-                }
-            }
+            pusher.push_waiting_files(BTreeSet::from_iter(failing)).await;
             pusher.is_draining.store(false, Ordering::Relaxed);
         });
+    }
+
+    /// Archives each waiting file that no earlier drain has archived, except into the `excluded` repositories.
+    async fn push_waiting_files(self: &Arc<Self>, mut excluded: BTreeSet<String>) {
+        let waiting = ready_files(&self.config.data_dir);
+        let names: BTreeSet<String> = waiting.iter().map(|it| it.name.to_string()).collect();
+        self.partly_archived.lock().retain(|name| names.contains(name));
+        for ready in waiting {
+            let name = ready.name.to_string();
+            if self.partly_archived.lock().contains(&name) {
+                continue;
+            }
+            let Err(error) = self.push_one(ready.name, &excluded).await else {
+                self.partly_archived.lock().insert(name);
+                continue;
+            };
+            // Exclude any other repository that fails too, and stop when none is left.
+            excluded.extend(error.failing_repository().map(str::to_owned));
+            if excluded.len() >= self.repository_set.count() {
+                break;
+            }
+        }
     }
 }

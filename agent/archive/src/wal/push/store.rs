@@ -1,4 +1,7 @@
 //! Stores a validated WAL file in the repositories, and reports the damage that this reveals.
+//!
+//! A segment is *diverged* if it is past the point where the cluster left its timeline. Such a segment is stored
+//! separately. `view.is_holder` means that this node is the primary.
 
 use super::Pusher;
 use crate::cluster_view::ArchiveView;
@@ -47,32 +50,49 @@ impl Pusher {
         let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.wal).collect();
         let view = (self.view)();
         let mut source = self.wal_source(incarnation, &view);
-        // A segment past the end of its timeline is stored separately. Otherwise, a standby lets the primary go first.
         if let WalName::Segment(segment) = name {
             let end = Lsn(segment.start(file.segment_bytes).0 + file.segment_bytes);
             let status = self
                 .timeline_status(segment.timeline, end, &view, &source.incarnation, &repositories)
                 .await?;
-            source.diverged = match status {
-                TimelineStatus::InHistory => false,
-                TimelineStatus::Diverged => true,
-                TimelineStatus::Pending => {
-                    return Err(PushError::TimelinePending {
-                        name: name.to_string(),
-                    });
-                }
-            };
+            source.diverged = is_diverged(status, name)?;
+            // A standby lets the primary go first.
             let yields_to_primary = last_error.is_none() && !view.is_holder && !source.diverged;
             if yields_to_primary && self.archived_by_another(&repositories, file, &source).await {
                 return Ok(PutOutcome::AlreadyStored);
             }
         }
+        let outcome = self
+            .put_in_each(&repositories, name, file, &source, &mut last_error)
+            .await;
+        if let Some(damage) = damage
+            && is_newly_archived_damage(&damage, outcome, &source, &view)
+        {
+            self.report_archived_damage(name, damage);
+        }
+        match last_error {
+            Some(error) => Err(error.into()),
+            None => Ok(outcome),
+        }
+    }
+
+    /// Uploads the file to all `repositories` concurrently, and returns `Written` if any of them wrote it.
+    ///
+    /// A failure is stored in `last_error`. Only a conflict with the archived copy replaces an earlier error.
+    async fn put_in_each(
+        &self,
+        repositories: &[Repository],
+        name: WalName,
+        file: &WalFileContent,
+        source: &WalSource,
+        last_error: &mut Option<Error>,
+    ) -> PutOutcome {
         let puts = repositories.iter().map(|repository| {
             self.uploads
-                .track(repository.name(), repository.put_wal(file, &source))
+                .track(repository.name(), repository.put_wal(file, source))
         });
         let mut outcome = PutOutcome::AlreadyStored;
-        for (stored, repository) in join_all(puts).await.into_iter().zip(&repositories) {
+        for (stored, repository) in join_all(puts).await.into_iter().zip(repositories) {
             match stored {
                 Ok(stored @ PutOutcome::Written(_)) => outcome = stored,
                 Ok(PutOutcome::AlreadyStored) => {}
@@ -85,24 +105,12 @@ impl Pusher {
                 }
                 Err(error @ Error::Conflict { .. }) => {
                     tracing::error!(%error, "WAL file differs from the archived copy");
-                    last_error = Some(error);
+                    *last_error = Some(error);
                 }
-                Err(error) => last_error = last_error.or(Some(error)),
+                Err(error) => *last_error = last_error.take().or(Some(error)),
             }
         }
-        // A standby also archives the incomplete last segment of a timeline, so on a standby only a checksum failure
-        // counts as damage.
-        if let Some(damage) = damage
-            && matches!(outcome, PutOutcome::Written(_))
-            && !source.diverged
-            && (view.is_holder || damage.fault == WalFault::Checksum)
-        {
-            self.report_archived_damage(name, damage);
-        }
-        match last_error {
-            Some(error) => Err(error.into()),
-            None => Ok(outcome),
-        }
+        outcome
     }
 
     /// Returns the metadata that is stored with a file.
@@ -207,6 +215,30 @@ impl Pusher {
             tokio::time::sleep(HEAD_START_POLL).await;
         }
     }
+}
+
+/// Fails while the status of the segment `name` is not known yet.
+fn is_diverged(status: TimelineStatus, name: WalName) -> Result<bool, PushError> {
+    match status {
+        TimelineStatus::InHistory => Ok(false),
+        TimelineStatus::Diverged => Ok(true),
+        TimelineStatus::Pending => Err(PushError::TimelinePending {
+            name: name.to_string(),
+        }),
+    }
+}
+
+/// Returns whether this node has just written a damaged file that recovery may need.
+fn is_newly_archived_damage(
+    damage: &WalDamage,
+    outcome: PutOutcome,
+    source: &WalSource,
+    view: &ArchiveView,
+) -> bool {
+    // A standby also archives the incomplete last segment of a timeline, so on a standby only a checksum failure counts
+    // as damage.
+    let counts_as_damage = view.is_holder || damage.fault == WalFault::Checksum;
+    counts_as_damage && matches!(outcome, PutOutcome::Written(_)) && !source.diverged
 }
 
 async fn history_in(
