@@ -1,6 +1,7 @@
 //! Stores the cluster record, which holds the configuration that is needed to rebuild a cluster.
 //!
 //! Records are numbered and never overwritten, so append-only credentials suffice. The highest number is current.
+//! Each incarnation (one cluster name and system identifier) has its own records.
 
 use crate::error::Error;
 use crate::format::envelope::Kind;
@@ -18,7 +19,23 @@ pub struct LatestRecord {
     pub is_authenticated: bool,
     /// Whether a newer record is damaged, so that `record` may be outdated.
     pub newer_is_damaged: bool,
+    /// The highest number of any stored record, including damaged ones. 0 if there is none.
     highest_number: u64,
+}
+
+impl LatestRecord {
+    /// Returns whether `writer` need not store `record`, because the current one has its content or is later.
+    fn makes_redundant(&self, record: &ClusterRecord, writer: &Repository) -> bool {
+        let Some(stored) = &self.record else {
+            return false;
+        };
+        let is_encrypted_as_configured = self.is_authenticated == writer.key_id().is_some();
+        if self.newer_is_damaged || !is_encrypted_as_configured {
+            return false;
+        }
+        let is_later = stored.cluster_id == record.cluster_id && stored.sequence > record.sequence;
+        stored.has_content_of(record) || is_later
+    }
 }
 
 /// Reads the newest intact record of an incarnation.
@@ -69,15 +86,12 @@ pub async fn store_record(
     writer.ensure_data_key(incarnation).await?;
     loop {
         let latest = latest_record(writer, incarnation).await?;
-        let is_usable = !latest.newer_is_damaged && latest.is_authenticated == writer.key_id().is_some();
-        if latest.record.filter(|_| is_usable).is_some_and(|stored| {
-            stored.has_content_of(record)
-                || (stored.cluster_id == record.cluster_id && stored.sequence > record.sequence)
-        }) {
+        if latest.makes_redundant(record, writer) {
             return record_id(writer, incarnation, latest.highest_number).await;
         }
         let key = incarnation.cluster_record(latest.highest_number + 1);
-        // This kind is encrypted but not compressed, and every release can verify it.
+        // `Kind::Evidence` is otherwise used for drill results. It is encrypted but not compressed, and every release
+        // can verify it.
         let created = writer.create_json(key.clone(), Kind::Evidence, "cluster record", record);
         if created.await? == CreateOutcome::New {
             return record_id(writer, incarnation, latest.highest_number + 1).await;

@@ -1,7 +1,11 @@
-//! Remembers which objects are damaged, whoever has found that.
+//! Records in the repository which objects are damaged, whether a verification or an ordinary read has found that.
 //!
-//! A mark's name has the object's key, size and time. So it stops counting when the object is repaired or deleted, also
-//! by a version that knows no marks.
+//! The record is a *mark*: a small object named `damaged/objects/KEY@SIZE-TIME`, after the damaged object's key, size
+//! and modification time. A suffix can state the kind of damage. Because of that name, a mark stops counting when the
+//! object is repaired or deleted, even by a pgctl version that knows no marks.
+//!
+//! Credentials that cannot delete *cancel* a mark instead, by overwriting it with one whose header has the name
+//! `CANCELED`.
 
 use crate::backup::verdict::Mark;
 use crate::error::Error;
@@ -52,6 +56,7 @@ fn directory(incarnation: &IncarnationKey) -> String {
     format!("{}/objects", incarnation.damage_marks())
 }
 
+/// Returns the key of the mark for `object`. Returns `None` for an object of another incarnation, and for a mark.
 fn mark_of(incarnation: &IncarnationKey, object: &ListedObject, damage: Damage) -> Option<String> {
     let relative = object.key.strip_prefix(&format!("{incarnation}/"))?;
     let mark = format!(
@@ -72,6 +77,7 @@ pub(crate) struct DamageMark {
     pub damage: Damage,
 }
 
+/// Lists all marks, including those that no longer count.
 pub(crate) async fn marks(
     repository: &Repository,
     incarnation: &IncarnationKey,
@@ -84,6 +90,7 @@ pub(crate) async fn marks(
         .await
 }
 
+/// Parses the name of the mark `key`, and checks whether the mark still counts.
 async fn read_mark(
     repository: &Repository,
     incarnation: &IncarnationKey,
@@ -171,6 +178,7 @@ impl Repository {
         }
     }
 
+    /// Marks `key` as damaged, without retries. Ignores errors.
     async fn try_mark_damaged(&self, key: &str) {
         let store = self.store.with_retry_time(std::time::Duration::ZERO);
         if let Ok(Some(object)) = store.head(key).await {
@@ -180,10 +188,12 @@ impl Repository {
 
     /// Marks the backup that lacks the object `key`. A deletion begins with the metadata, and a writer ends with it.
     async fn mark_incomplete_backup(&self, key: &str) -> Result<(), Error> {
-        let names = Vec::from_iter(key.split('/').skip(2));
-        let (Some(incarnation), ["backups", id, "parts" | "index" | "files", ..]) =
-            (IncarnationKey::from_object_key(key), names.as_slice())
-        else {
+        let Some(incarnation) = IncarnationKey::from_object_key(key) else {
+            return Ok(());
+        };
+        // The first two components of a key are the incarnation.
+        let components = Vec::from_iter(key.split('/').skip(2));
+        let ["backups", id, "parts" | "index" | "files", ..] = components.as_slice() else {
             return Ok(());
         };
         if self.exists(&incarnation.backup(id)).await? && !self.exists(key).await? {
@@ -196,11 +206,12 @@ impl Repository {
     /// Returns whether the store keeps failing for this one object, as some do after a checksum failure.
     pub(crate) async fn fails_alone(&self, key: &str, error: &Error) -> bool {
         let store = self.store.with_retry_time(std::time::Duration::ZERO);
-        let works = async || matches!(crate::repository::read_marker(&store).await, Ok(Some(_)));
+        // Reading the repository marker before and after the second attempt shows that the store itself works.
+        let store_works = async || matches!(crate::repository::read_marker(&store).await, Ok(Some(_)));
         is_internal_error(error)
-            && works().await
+            && store_works().await
             && store.get(key).await.is_err_and(|error| is_internal_error(&error))
-            && works().await
+            && store_works().await
     }
 
     /// Marks an object if a second read also finds damage, so that it did not arise in transit. A reader may lack the
@@ -219,6 +230,7 @@ impl Repository {
         }
     }
 
+    /// Creates the mark for `object`, or renews a canceled one.
     pub(crate) async fn mark_damaged(&self, object: &ListedObject, damage: Damage) -> Result<(), Error> {
         self.cache.backups.remove(&object.key);
         let incarnation = IncarnationKey::from_object_key(&object.key);
@@ -240,6 +252,7 @@ impl Repository {
             .is_ok_and(|header| header.name == CANCELED)
     }
 
+    /// Encodes a mark with `name` in its header. Marks have no content, and are never encrypted.
     async fn mark_content(&self, name: &str) -> Result<bytes::Bytes, Error> {
         let mut plain = self.clone();
         plain.encoding.key = None;

@@ -1,5 +1,8 @@
-//! Tells retention that a backup is running, and which stored blocks it reuses: those of its parent, and of an
-//! interrupted attempt.
+//! Tells retention that a backup is running, and which stored blocks it reuses.
+//!
+//! An *attempt* is one run of a backup's writer. A resumed backup keeps its ID, so it has several attempts. Each
+//! creates a marker object, whose name has its start time and its parent backup. An attempt may reuse the blocks of
+//! that parent, and those that earlier attempts stored under its own ID.
 //!
 //! The writer creates its marker, and then looks for a deletion marker. Retention does the same in reverse, so one of
 //! them sees the other.
@@ -23,7 +26,8 @@ fn marker_key(identity: &BackupIdentity) -> String {
     format!("{directory}/{}_{parent}", identity.begun_ms)
 }
 
-/// Fails with [`Error::Missing`] if the blocks are already being deleted.
+/// Creates the marker of this attempt. Fails with [`Error::Missing`] if the blocks that it may reuse
+/// are already being deleted.
 pub(super) async fn announce(writer: &Repository, identity: &BackupIdentity) -> Result<(), Error> {
     let (incarnation, id) = (&identity.incarnation, &identity.id);
     writer
@@ -37,11 +41,12 @@ pub(super) async fn announce(writer: &Repository, identity: &BackupIdentity) -> 
     Ok(())
 }
 
-/// The marker of a finished backup means nothing, so it may remain.
+/// Deletes the marker of this attempt. Errors are ignored, because the marker of a finished backup means nothing.
 pub(super) async fn withdraw(writer: &Repository, identity: &BackupIdentity) {
     let _ = writer.with_brief_retries().delete(&marker_key(identity)).await;
 }
 
+/// Lists the attempts at backup `id` that have a marker.
 pub(crate) async fn attempts(
     repository: &Repository,
     incarnation: &IncarnationKey,

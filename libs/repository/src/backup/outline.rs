@@ -1,7 +1,8 @@
-//! The outline of a backup: its metadata without the part list, which has 13 MB for each TiB.
+//! Reads and writes the *outline* of a backup: its metadata without the list of its parts (the objects that hold its
+//! content). That list has 13 MB for each TiB of data, and listing the backups does not need it.
 //!
-//! A large backup has its outline as an object of its own. Otherwise, and for backups of earlier versions, a process reads
-//! the whole metadata once.
+//! For a large backup, the outline is stored as a separate object. For a small one, and for backups of earlier
+//! versions, the whole metadata is read instead. In both cases, the outline is then cached in the process.
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::backup::part_list::{PartList, PartNumbers};
@@ -69,11 +70,12 @@ pub(crate) async fn read_outline(
     if let Some(cached) = cache.get(&object) {
         return Ok(cached);
     }
-    let stored = match object.bytes > LARGE_BYTES {
-        true => stored_outline(repository, incarnation, &id).await?,
-        false => None,
+    let outline = if object.bytes > LARGE_BYTES {
+        stored_outline(repository, incarnation, &id).await?
+    } else {
+        None
     };
-    let mut metadata = match stored {
+    let mut metadata = match outline {
         Some(metadata) => metadata,
         None if object.bytes > HUGE_BYTES => {
             let _one_at_a_time = repository.cache.huge_read.lock().await;
@@ -82,12 +84,18 @@ pub(crate) async fn read_outline(
         None => repository.read_json(&key).await?,
     };
     metadata.parts.unload();
-    // Other handles must not get unencrypted metadata that only this one accepts.
-    let accepted = repository.accepted_unencrypted.as_ref();
-    if !repository.has_key() || accepted.is_some_and(|it| it.is_empty()) {
+    if may_fill_cache(repository) {
         cache.insert(object, metadata.clone());
     }
     Ok(metadata)
+}
+
+/// All handles of a repository share the cache, and must not get unencrypted metadata that only this one accepts.
+fn may_fill_cache(repository: &Repository) -> bool {
+    // `None` means that the handle accepts every unencrypted object.
+    let accepted_names = repository.accepted_unencrypted.as_ref();
+    let rejects_all_unencrypted = accepted_names.is_some_and(|names| names.is_empty());
+    !repository.has_key() || rejects_all_unencrypted
 }
 
 /// Returns `None` unless the outline is readable, and belongs to the stored metadata.
@@ -98,13 +106,18 @@ async fn stored_outline(
 ) -> Result<Option<BackupMetadata>, Error> {
     let read = async {
         let outline: Outline = repository.read_json(&incarnation.outline(id)).await?;
-        Ok((repository.header(&incarnation.backup(id)).await?, outline))
+        let header = repository.header(&incarnation.backup(id)).await?;
+        if header.hash != outline.metadata_hash {
+            return Ok(None);
+        }
+        let parts = PartList::from_numbers(outline.parts);
+        Ok::<_, Error>(Some(BackupMetadata {
+            parts,
+            ..outline.metadata
+        }))
     };
     match read.await {
-        Ok((header, outline)) => Ok((header.hash == outline.metadata_hash).then(|| BackupMetadata {
-            parts: PartList::from_numbers(outline.parts),
-            ..outline.metadata
-        })),
+        Ok(metadata) => Ok(metadata),
         Err(error) if repository.store.is_unavailable(&error) => Err(error),
         Err(_) => Ok(None),
     }

@@ -1,5 +1,8 @@
-//! The list of a backup's parts. It has megabytes for a large backup, so a listing keeps only its outline, and the list is
-//! read again for the backups that are used.
+//! The list of a backup's parts, the numbered objects that hold its content.
+//!
+//! With the size and hash of each part, the list of a large backup has megabytes. When backups are listed, only the
+//! part numbers are therefore kept in memory. `BackupMetadata::load_parts` reads the full list again for a backup that
+//! is used.
 
 use crate::backup::backup_metadata::{BackupMetadata, Part};
 use crate::error::Error;
@@ -13,10 +16,13 @@ use std::sync::Arc;
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(from = "Vec<Part>")]
 pub struct PartList {
+    /// The number of parts, including the numbers that a resumed backup has skipped.
     count: usize,
-    /// The numbers of the parts that exist, and of those that have a block index.
+    /// The numbers of the parts that exist. `SegmentSet` is a compact set of any numbers.
     stored: SegmentSet,
+    /// The numbers of the parts that have a block index.
     indexed: SegmentSet,
+    /// The full list, indexed by part number. `None` if it is not in memory.
     loaded: Option<Arc<[Part]>>,
 }
 
@@ -33,7 +39,9 @@ impl From<Vec<Part>> for PartList {
         let mut list = PartList::default();
         for (number, part) in (0..).zip(&parts).filter(|(_, part)| part.exists()) {
             list.stored.insert(number);
-            list.indexed.extend(part.index.as_ref().map(|_| number));
+            if part.index.is_some() {
+                list.indexed.insert(number);
+            }
         }
         PartList {
             count: parts.len(),
@@ -43,7 +51,7 @@ impl From<Vec<Part>> for PartList {
     }
 }
 
-/// `BackupMetadata::hash` covers the parts themselves.
+/// Ignores `loaded`, because `BackupMetadata::hash` covers the parts themselves.
 impl PartialEq for PartList {
     fn eq(&self, other: &PartList) -> bool {
         (self.count, &self.stored, &self.indexed) == (other.count, &other.stored, &other.indexed)

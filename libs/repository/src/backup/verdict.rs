@@ -1,7 +1,9 @@
-//! The verdict on a backup: the first objection to it or to a backup that it depends on.
+//! Decides whether a backup is unreliable, meaning that it may fail to restore or restore wrong rows.
 //!
-//! What the source node found is in the backup's metadata. Each later objection is a mark, an object whose name says
-//! everything. Marks are not encrypted, so they name no table.
+//! A reason for that is called an *objection*. The *verdict* on a backup is the first objection in its chain (the
+//! backup and those that it depends on). Damage that the source node found is in the backup's metadata. Each later
+//! objection is stored as a *mark*, an object whose name identifies the backup and the objection. Marks are not
+//! encrypted, so they name no table.
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
@@ -19,13 +21,15 @@ const CORRECT_SUMMARIES: Range<u32> = 170_012..180_000;
 /// An objection that arose after a backup was finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mark {
-    /// Permanent, because replay can overwrite a wrong page while a restore to an earlier time remains wrong.
+    /// A restore drill (a test restore) found that the restored data differs from the primary. This mark is
+    /// permanent, because replay can overwrite a wrong page while a restore to an earlier time remains wrong.
     Differs,
     /// The node that took the backup differed from the primary later. Nothing shows since when.
     NodeDiffers,
-    /// Until a complete verification passes. It also applies while any object of the backup is known to be damaged.
+    /// A verification found damage. The mark stays until a complete verification passes. It also applies while any
+    /// object of the backup is known to be damaged.
     FailedVerification,
-    /// Until a drill passes.
+    /// A restore drill failed. The mark stays until a drill passes.
     FailedDrill,
 }
 
@@ -91,19 +95,24 @@ impl fmt::Display for Unreliable {
 
 /// Returns the verdict on the last backup of `chain`.
 pub(super) fn verdict_on(chain: &[&BackupMetadata]) -> Option<Unreliable> {
-    let own = chain
-        .iter()
-        .filter_map(|entry| Some((entry, own_objection(entry)?)));
-    let summaries = chain
-        .iter()
-        .zip(chain.iter().skip(1))
-        .filter_map(|(parent, child)| Some((child, summary_objection(parent, child)?)));
-    let (cause, objection) = own.chain(summaries).next()?;
-    Some(Unreliable {
-        backup: chain.last()?.id.clone(),
-        cause: cause.id.clone(),
-        objection,
-    })
+    let verdict = |cause: &BackupMetadata, objection: Objection| {
+        Some(Unreliable {
+            backup: chain.last()?.id.clone(),
+            cause: cause.id.clone(),
+            objection,
+        })
+    };
+    for backup in chain {
+        if let Some(objection) = own_objection(backup) {
+            return verdict(backup, objection);
+        }
+    }
+    for (parent, child) in chain.iter().zip(chain.iter().skip(1)) {
+        if let Some(objection) = summary_objection(parent, child) {
+            return verdict(child, objection);
+        }
+    }
+    None
 }
 
 fn own_objection(backup: &BackupMetadata) -> Option<Objection> {
@@ -127,8 +136,10 @@ fn summary_objection(parent: &BackupMetadata, child: &BackupMetadata) -> Option<
 
 /// Returns whether a backup is unreliable if this object of it is damaged.
 pub(crate) fn is_needed_for_restore(key: &str) -> bool {
-    let mut names = key.rsplit('/');
-    names.next() != Some("outline") && names.next() != Some("attempts")
+    let mut components = key.rsplit('/');
+    let (file, directory) = (components.next(), components.next());
+    // An outline only repeats the metadata, and the markers of attempts only concern running backups.
+    file != Some("outline") && directory != Some("attempts")
 }
 
 /// Fills in the marks of `backups`.
@@ -139,6 +150,7 @@ pub(crate) async fn read_marks(
 ) -> Result<(), Error> {
     let listed = repository.list(&incarnation.damage_marks()).await?;
     let keys: BTreeSet<String> = listed.into_iter().map(|object| object.key).collect();
+    // The marks of damaged objects are in the same directory. Read them only if one concerns a backup.
     let mut damaged = BTreeSet::new();
     if keys.iter().any(|key| key.contains("/objects/backups/")) {
         damaged = crate::damage::damaged_objects(repository, incarnation).await?;
@@ -154,6 +166,7 @@ pub(crate) async fn read_marks(
         let is_stored = |mark: &Mark| keys.contains(&mark.key(incarnation, &backup.id));
         backup.marks = all.into_iter().filter(is_stored).collect();
         let directory = format!("{}/", incarnation.backup_dir(&backup.id));
+        // The set is sorted, so any key within that directory comes first in this range.
         let next_damaged = damaged.range(directory.clone()..).next();
         if next_damaged.is_some_and(|key| key.starts_with(&directory)) {
             backup.marks.insert(Mark::FailedVerification);

@@ -1,4 +1,7 @@
 //! Deletes old scheduled dumps, and those that were never finished.
+//!
+//! A dump consists of parts (the objects with its content), its metadata, which is written last, and, in an encrypted
+//! repository, the data key that encrypts them.
 
 use super::{Dump, dumps};
 use crate::error::Error;
@@ -61,29 +64,49 @@ fn run_of(id: &str) -> String {
     id.splitn(4, '-').take(3).collect::<Vec<_>>().join("-")
 }
 
-/// Returns the newest runs, back to the `count`th that has every database of the newest. A run that has failed midway
-/// must not displace a complete one.
-fn newest_runs(oldest_first: &[Dump], prefix: &str, count: usize) -> Vec<String> {
-    let mut runs: Vec<(String, BTreeSet<&str>)> = Vec::new();
-    for dump in oldest_first
-        .iter()
-        .rev()
-        .filter(|dump| dump.id.starts_with(prefix))
-    {
-        let run = run_of(&dump.id);
-        if let Some((_, databases)) = runs.iter_mut().find(|(id, _)| *id == run) {
-            databases.insert(&dump.database);
+/// The finished dumps of one execution of the dump schedule.
+struct Run<'a> {
+    id: String,
+    databases: BTreeSet<&'a str>,
+}
+
+/// Groups the dumps whose IDs begin with `prefix` by run.
+fn runs_newest_first<'a>(oldest_first: &'a [Dump], prefix: &str) -> Vec<Run<'a>> {
+    let mut runs: Vec<Run<'a>> = Vec::new();
+    for dump in oldest_first.iter().rev() {
+        if !dump.id.starts_with(prefix) {
+            continue;
+        }
+        let id = run_of(&dump.id);
+        if let Some(run) = runs.iter_mut().find(|run| run.id == id) {
+            run.databases.insert(dump.database.as_str());
         } else {
-            runs.push((run, BTreeSet::from([dump.database.as_str()])));
+            let databases = BTreeSet::from([dump.database.as_str()]);
+            runs.push(Run { id, databases });
         }
     }
-    let mut complete = 0;
-    let kept = runs.iter().take_while(|(_, databases)| {
-        let is_kept = complete < count;
-        complete += usize::from(databases.is_superset(&runs[0].1));
-        is_kept
-    });
-    kept.map(|(id, _)| id.clone()).collect()
+    runs
+}
+
+/// Returns the IDs of the newest runs, back to the `count`th complete one. A run is complete if it has every database
+/// of the newest. A run that has failed midway must not displace a complete one.
+fn newest_runs(oldest_first: &[Dump], prefix: &str, count: usize) -> Vec<String> {
+    let runs = runs_newest_first(oldest_first, prefix);
+    let Some(newest) = runs.first() else {
+        return Vec::new();
+    };
+    let mut kept = Vec::new();
+    let mut complete_runs = 0;
+    for run in &runs {
+        if complete_runs == count {
+            break;
+        }
+        kept.push(run.id.clone());
+        if run.databases.is_superset(&newest.databases) {
+            complete_runs += 1;
+        }
+    }
+    kept
 }
 
 /// Returns when each dump was last written, by ID. Unfinished dumps have no metadata, so this uses the object listing.

@@ -1,8 +1,8 @@
 //! Detects a recovery target that would leave a database half dropped.
 //!
 //! `DROP DATABASE` is not transactional: it marks the database invalid and removes its files before it commits. So a
-//! target shortly before that commit, such as the statement's time in the server log, restores a database that cannot be
-//! used.
+//! target shortly before that commit, such as the statement's time in the server log, restores a database that cannot
+//! be used.
 //!
 //! The check has two passes. `Suspects` reads backward from the target, to find how early an unfinished drop can have
 //! begun. `DropSearch` then reads forward from there, and follows each drop through its WAL records.

@@ -1,5 +1,5 @@
-//! Plans a restore from one repository: chooses the timeline, resolves the target to a WAL record, and only then chooses
-//! the backup. The server is given that record's LSN, so it cannot stop anywhere else.
+//! Plans a restore from one repository: chooses the timeline, resolves the target to a WAL record, and only then
+//! chooses the backup. The server is given that record's LSN, so it cannot stop anywhere else.
 //!
 //! This module reads WAL, through `stop_search` for a time or an LSN and through `target_search` for a transaction or a
 //! restore point. `restore_plan` makes the decisions that need no WAL. A plan's `reach` is the last segment before any

@@ -138,15 +138,11 @@ pub async fn predecessors(
     repository: &Repository,
     incarnation: &IncarnationKey,
 ) -> Result<Vec<IncarnationKey>, Error> {
-    let len_without_version = |name: &&str| -> Option<usize> {
-        let (rest, version) = name.rsplit_once('-')?;
-        (!rest.is_empty() && version.parse::<u32>().is_ok()).then_some(rest.len())
-    };
-    // Strip one version suffix at a time: `db-17-18`, `db-17`, `db`.
-    let names = std::iter::successors(Some(incarnation.cluster()), |name| {
-        Some(&name[..len_without_version(name)?])
-    });
-    let names: Vec<&str> = names.collect();
+    // The cluster's name and its possible earlier ones, such as `db-17-18`, `db-17` and `db`.
+    let mut names = vec![incarnation.cluster()];
+    while let Some(earlier) = names.last().copied().and_then(strip_version_suffix) {
+        names.push(earlier);
+    }
     let mut found = Vec::new();
     for name in &names {
         for other in repository.incarnations(name).await? {
@@ -158,16 +154,23 @@ pub async fn predecessors(
     // An aborted upgrade has one more suffix. So may an unrelated cluster, whose records can have another key.
     for other in repository.all_incarnations().await? {
         let name = other.cluster();
-        if !names.contains(&name)
-            && len_without_version(&name).is_some_and(|len| names.contains(&&name[..len]))
-            && successors(repository, &other)
-                .await
-                .is_ok_and(|it| it.contains(incarnation))
-        {
+        let has_one_more_suffix =
+            !names.contains(&name) && strip_version_suffix(name).is_some_and(|base| names.contains(&base));
+        if !has_one_more_suffix {
+            continue;
+        }
+        let replacements = successors(repository, &other).await.unwrap_or_default();
+        if replacements.contains(incarnation) {
             found.push(other);
         }
     }
     Ok(found)
+}
+
+/// Returns a cluster name without its last `-VERSION`, or `None` if it has no such suffix.
+fn strip_version_suffix(name: &str) -> Option<&str> {
+    let (base, version) = name.rsplit_once('-')?;
+    (!base.is_empty() && version.parse::<u32>().is_ok()).then_some(base)
 }
 
 /// Returns the incarnations that aborted upgrades of `incarnation`, or of its predecessors, have left.
@@ -201,12 +204,11 @@ pub async fn predecessor_at(
     let mut candidates = Vec::new();
     for other in predecessors(repository, incarnation).await? {
         let record = successor(repository, &other).await?;
-        let until_ms = record.and_then(|it| it.predecessor_served_until_ms());
-        candidates.extend(
-            until_ms
-                .filter(|until_ms| time_ms < *until_ms)
-                .map(|it| (it, other)),
-        );
+        if let Some(until_ms) = record.and_then(|it| it.predecessor_served_until_ms())
+            && time_ms < until_ms
+        {
+            candidates.push((until_ms, other));
+        }
     }
     Ok(candidates
         .into_iter()
@@ -234,14 +236,12 @@ pub(crate) async fn successor_backups(
         // A backup counts if nothing speaks against it, and all the backups and WAL that it depends on exist.
         let (backups, _) = readable_backups(repository, &successor).await?;
         let chains = Chains::new(&backups);
-        for backup in backups
-            .iter()
-            .filter(|backup| chains.unreliable(&backup.id).is_none() && chains.of(&backup.id).is_some())
-        {
-            if backup
-                .missing_wal(&inventory_for(repository, &successor, backup).await?)
-                .is_empty()
-            {
+        for backup in &backups {
+            if chains.unreliable(&backup.id).is_some() || chains.of(&backup.id).is_none() {
+                continue;
+            }
+            let archived = inventory_for(repository, &successor, backup).await?;
+            if backup.missing_wal(&archived).is_empty() {
                 found.push(backup.clone());
             }
         }

@@ -56,6 +56,15 @@ pub struct ListedObject {
     pub modified_ms: i64,
 }
 
+/// The state of a listing that survives a failed attempt.
+#[derive(Default)]
+struct ListingCursor {
+    /// The key of the last object that was visited.
+    last_key: Option<Path>,
+    /// The failed attempts since that object.
+    attempts: Attempts,
+}
+
 /// A connection to the directory or bucket of one repository.
 #[derive(Debug, Clone)]
 pub(crate) struct Store {
@@ -66,7 +75,9 @@ pub(crate) struct Store {
     timeout: Duration,
     /// The store is accessed over a network, so individual requests can fail.
     remote: bool,
+    /// How long a call is repeated while a bucket is unavailable.
     retry_time: Duration,
+    /// Whether any call has succeeded. Until then, a call without a response is not repeated.
     has_responded: Arc<AtomicBool>,
     /// Limits the number of calls in progress. It is set only for a directory, where each call blocks a thread until it
     /// returns, even after a timeout.
@@ -187,6 +198,7 @@ impl Store {
                 Ok(Err(AlreadyExists { .. } | Precondition { .. })) if !self.remote => {
                     return Ok(CreateOutcome::Exists);
                 }
+                // In a bucket, the existing object may be from an earlier attempt, or may still be being written.
                 Ok(Err(error @ (AlreadyExists { .. } | Precondition { .. }))) => match self.get(key).await? {
                     Some(existing) if may_have_written && existing == object => {
                         return Ok(CreateOutcome::New);
@@ -312,38 +324,46 @@ impl Store {
         prefix: &str,
         mut visit: impl FnMut(ListedObject),
     ) -> Result<(), Error> {
-        let (mut attempts, mut last_key) = (Attempts::default(), None);
+        let mut cursor = ListingCursor::default();
+        while let Err(error) = self.continue_listing(prefix, &mut cursor, &mut visit).await {
+            cursor.attempts.wait(self, error).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes one attempt to visit the objects after `cursor`, and advances it.
+    async fn continue_listing(
+        &self,
+        prefix: &str,
+        cursor: &mut ListingCursor,
+        visit: &mut impl FnMut(ListedObject),
+    ) -> Result<(), Error> {
+        let (inner, path) = self.client_and_path(prefix);
+        // Only buckets are retried, and they list in the order of the keys.
+        let objects = match &cursor.last_key {
+            Some(last_key) => inner.list_with_offset(Some(&path), last_key),
+            None => inner.list(Some(&path)),
+        };
+        let mut pages = objects.ready_chunks(LIST_PAGE_SIZE);
         loop {
-            let (inner, path) = self.client_and_path(prefix);
-            // Only buckets are retried, and they list in the order of the keys.
-            let objects = match &last_key {
-                Some(last_key) => inner.list_with_offset(Some(&path), last_key),
-                None => inner.list(Some(&path)),
+            // The future must own the stream, so it hands the stream back together with the page.
+            let next = async move {
+                let page = pages.next().await;
+                Ok((pages, page))
             };
-            let mut pages = objects.ready_chunks(LIST_PAGE_SIZE);
-            let error = 'listing: loop {
-                // The future must own the stream, so it hands the stream back together with the page.
-                let next = async move {
-                    let page = pages.next().await;
-                    Ok((pages, page))
+            let answer = self.with_timeout(self.timeout, "list", prefix, next).await?;
+            let (remaining_pages, page) = answer.map_err(self.store_error("list", prefix))?;
+            pages = remaining_pages;
+            let Some(page) = page else { return Ok(()) };
+            for meta in page {
+                let meta = match meta {
+                    Ok(meta) => meta,
+                    Err(error) => return Err(self.store_error("list", prefix)(error)),
                 };
-                let page;
-                (pages, page) = match self.with_timeout(self.timeout, "list", prefix, next).await {
-                    Ok(answer) => answer.map_err(self.store_error("list", prefix))?,
-                    Err(timeout) => break timeout,
-                };
-                let Some(page) = page else { return Ok(()) };
-                for meta in page {
-                    match meta {
-                        Ok(meta) => {
-                            (attempts, last_key) = (Attempts::default(), Some(meta.location.clone()));
-                            visit(meta.into());
-                        }
-                        Err(error) => break 'listing self.store_error("list", prefix)(error),
-                    }
-                }
-            };
-            attempts.wait(self, error).await?;
+                cursor.last_key = Some(meta.location.clone());
+                cursor.attempts = Attempts::default();
+                visit(meta.into());
+            }
         }
     }
 

@@ -51,22 +51,21 @@ impl Repository {
 pub(super) struct Attempts {
     failing_since: Option<Instant>,
     delay: Duration,
-    /// The credentials of the last attempt that followed a rejection.
+    /// The hash of the credentials of the last attempt that followed a rejection.
     credentials: Option<blake3::Hash>,
 }
 
 impl Attempts {
     /// Waits for the next attempt, or returns `error` if there is none.
     pub(super) async fn wait(&mut self, store: &Store, error: Error) -> Result<(), Error> {
-        // An endpoint that has never responded is more likely to be wrong than to be unavailable.
+        if !store.remote {
+            return Err(error);
+        }
         let limit = match failure_of(&error) {
-            _ if !store.remote => return Err(error),
             // The credentials may have been rotated since the attempt began.
-            Failure::Permanent => {
-                let current = store.clients.reload_credentials();
-                let is_new = std::mem::replace(&mut self.credentials, current) != current;
-                return if is_new { Ok(()) } else { Err(error) };
-            }
+            Failure::Permanent if self.switch_to_new_credentials(store) => return Ok(()),
+            Failure::Permanent => return Err(error),
+            // An endpoint that has never responded is more likely to be wrong than to be unavailable.
             Failure::NoResponse if !store.has_responded.load(Ordering::Relaxed) => return Err(error),
             Failure::NoResponse | Failure::Busy => store.retry_time,
             Failure::ConcurrentWrite => BRIEF_RETRY_TIME,
@@ -81,6 +80,15 @@ impl Attempts {
         self.delay = (2 * self.delay).clamp(FIRST_DELAY, LONGEST_DELAY);
         tokio::time::sleep(self.delay).await;
         Ok(())
+    }
+
+    /// Reloads the store's credentials. Returns whether they differ from those of the previous reload for this call, so
+    /// that another attempt is worthwhile.
+    fn switch_to_new_credentials(&mut self, store: &Store) -> bool {
+        let current = store.clients.reload_credentials();
+        let is_new = self.credentials != current;
+        self.credentials = current;
+        is_new
     }
 }
 
@@ -118,6 +126,7 @@ impl Store {
     }
 }
 
+/// The cause of a failed call, which determines whether and how long it is repeated.
 #[derive(Debug, PartialEq, Eq)]
 enum Failure {
     /// The store throttles, or has an internal error.

@@ -1,4 +1,7 @@
-//! Lists an incarnation for verification. It keeps the objects to read, and only the numbers of the other parts.
+//! Lists the objects of an incarnation (one cluster name and system identifier) for a verification.
+//!
+//! The listing yields the objects to read, and shows which objects of a backup are missing. A backup can have very many
+//! parts (the numbered objects with its content), so only their numbers are kept for the second purpose.
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
@@ -10,43 +13,55 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub(super) struct Listing {
+    /// The objects to read.
     pub chosen: super::selection::Selection,
     /// The number and size of all objects.
     pub objects: u64,
     pub bytes: u64,
+    /// The existing objects of each backup, by ID.
     backups: BTreeMap<String, BackupObjects>,
 }
 
 #[derive(Default)]
 struct BackupObjects {
+    /// The numbers of the parts. `SegmentSet` is a compact set of any numbers.
     parts: SegmentSet,
+    /// The numbers of the parts' block indexes.
     indexes: SegmentSet,
+    /// The names of the other objects, such as `manifest`.
     others: BTreeSet<String>,
 }
 
+impl BackupObjects {
+    /// Adds an object. `name` is its path within the backup's directory, such as `parts/000001`.
+    fn add(&mut self, name: &str) {
+        let (directory, file) = name.split_once('/').unwrap_or_default();
+        match (directory, file.parse::<u64>()) {
+            ("parts", Ok(number)) => self.parts.insert(number),
+            ("index", Ok(number)) => self.indexes.insert(number),
+            _ => {
+                self.others.insert(name.to_owned());
+            }
+        }
+    }
+}
+
 impl Listing {
+    /// Lists all objects. `is_chosen` selects the keys of those to read.
     pub(super) async fn read(
         repository: &Repository,
         incarnation: &IncarnationKey,
         is_chosen: impl Fn(&str) -> bool,
     ) -> Result<Listing, Error> {
-        let (mut listing, backups) = (Listing::default(), format!("{}/", incarnation.backups()));
+        let mut listing = Listing::default();
+        let backups_prefix = format!("{}/", incarnation.backups());
         let visit = |object: ListedObject| {
-            (listing.objects, listing.bytes) = (listing.objects + 1, listing.bytes + object.bytes);
-            if let Some((id, name)) = object
-                .key
-                .strip_prefix(&backups)
-                .and_then(|it| it.split_once('/'))
+            listing.objects += 1;
+            listing.bytes += object.bytes;
+            if let Some(path) = object.key.strip_prefix(&backups_prefix)
+                && let Some((id, name)) = path.split_once('/')
             {
-                let backup = listing.backups.entry(id.to_owned()).or_default();
-                match name
-                    .split_once('/')
-                    .and_then(|(kind, number)| Some((kind, number.parse().ok()?)))
-                {
-                    Some(("parts", number)) => backup.parts.insert(number),
-                    Some(("index", number)) => backup.indexes.insert(number),
-                    _ => drop(backup.others.insert(name.to_owned())),
-                }
+                listing.backups.entry(id.to_owned()).or_default().add(name);
             }
             if is_chosen(&object.key) {
                 listing.chosen.add(&object.key, object.bytes);
@@ -59,6 +74,7 @@ impl Listing {
         Ok(listing)
     }
 
+    /// Returns whether the metadata of backup `id` was listed.
     pub(super) fn has_backup(&self, id: &str) -> bool {
         self.backups
             .get(id)
@@ -73,13 +89,19 @@ impl Listing {
     ) -> Vec<String> {
         let none = BackupObjects::default();
         let listed = self.backups.get(&backup.id).unwrap_or(&none);
-        let parts = backup.parts.stored().difference(&listed.parts);
-        let indexes = backup.parts.indexed().difference(&listed.indexes);
-        let others = backup.objects(incarnation, &[]).into_iter().map(|(key, _)| key);
-        parts
-            .map(|it| incarnation.part(&backup.id, it as usize))
-            .chain(indexes.map(|it| incarnation.index(&backup.id, it as usize)))
-            .chain(others.filter(|key| !listed.others.contains(super::file_name(key))))
-            .collect()
+        let mut missing = Vec::new();
+        for number in backup.parts.stored().difference(&listed.parts) {
+            missing.push(incarnation.part(&backup.id, number as usize));
+        }
+        for number in backup.parts.indexed().difference(&listed.indexes) {
+            missing.push(incarnation.index(&backup.id, number as usize));
+        }
+        // Without parts, `objects` returns only the other objects.
+        for (key, _) in backup.objects(incarnation, &[]) {
+            if !listed.others.contains(super::file_name(&key)) {
+                missing.push(key);
+            }
+        }
+        missing
     }
 }

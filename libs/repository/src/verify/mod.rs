@@ -141,11 +141,11 @@ pub async fn verify(
     backup: Option<&str>,
     progress: impl FnMut(u64, u64),
 ) -> Result<VerifyReport, Error> {
-    let inspector = &repository.for_inspection();
     // The metadata comes before the listing, so that the objects of a backup that has just finished are in that.
     let mut findings = Findings::default();
     let backups = read_metadata(repository, incarnation, &mut findings).await?;
-    let repository = inspector;
+    // From here on, unencrypted objects are read too. `plaintext::find` reports them.
+    let repository = &repository.for_inspection();
     let archived = read_inventory(repository, incarnation, &backups, &mut findings).await?;
     let selected = select_backups(&backups, backup)?;
     let wal = match (archived, backup) {
@@ -153,36 +153,30 @@ pub async fn verify(
         (Some(archived), None) => WalSurvey::of_archive(incarnation, archived, &selected, &mut findings),
         (Some(archived), Some(_)) => WalSurvey::of_chain(incarnation, archived, &selected, &mut findings),
     };
-    let belongs_to_backup = |key: &str| {
-        wal.chain_segment_names.contains(file_name(key))
-            || selected
-                .iter()
-                .any(|entry| key.starts_with(&format!("{}/", incarnation.backup_dir(&entry.id))))
-    };
     let marks = crate::damage::marks(repository, incarnation).await?;
-    let marked = BTreeSet::from_iter(marks.into_iter().filter_map(|mark| mark.object));
-    let is_chosen = |key: &str| {
-        (marked.contains(key) || sample.is_none_or(|sample| sample.includes(key)))
-            && (backup.is_none() || belongs_to_backup(key))
+    let scope = Scope {
+        incarnation,
+        sample,
+        known_damaged: marks.into_iter().filter_map(|mark| mark.object).collect(),
+        chain: backup.map(|_| ChainObjects {
+            backups: &selected,
+            segment_names: &wal.chain_segment_names,
+        }),
     };
+    let is_chosen = |key: &str| scope.includes(key);
     let listing = Listing::read(repository, incarnation, is_chosen).await?;
     find_missing_backup_objects(incarnation, &listing, &backups, &selected, &mut findings);
     let chosen = listing.chosen;
+    // A sample has only some parts, and files can be checked only in a complete archive.
+    let fully_read: &[&BackupMetadata] = if sample.is_none() { &selected } else { &[] };
     let chains = Chains::new(&backups);
     let report = VerifyReport {
         all_objects: listing.objects,
         all_stored_bytes: listing.bytes,
-        rechecked: marked.iter().filter(|key| is_chosen(key)).cloned().collect(),
+        rechecked: scope.rechecked(),
         awaited: wal.awaited,
-        warnings: selected
-            .iter()
-            .filter_map(|entry| Some(chains.unreliable(&entry.id)?.to_string()))
-            .collect(),
-        checked_backups: selected
-            .iter()
-            .filter(|_| sample.is_none())
-            .map(|entry| entry.id.clone())
-            .collect(),
+        warnings: unreliability_warnings(&chains, &selected),
+        checked_backups: fully_read.iter().map(|entry| entry.id.clone()).collect(),
         ..VerifyReport::default()
     };
     let verifier = Verifier {
@@ -196,12 +190,61 @@ pub async fn verify(
         last_segments: wal.last_segments,
         chains,
     };
-    // A sample has only some parts, and files can be checked only in a complete archive.
-    let archives_to_parse: &[&BackupMetadata] = if sample.is_none() { &selected } else { &[] };
-    let mut report = verifier.run(&chosen, archives_to_parse).await?;
+    let mut report = verifier.run(&chosen, fully_read).await?;
     // Add a finding for each unencrypted object, if the incarnation is encrypted.
     plaintext::find(repository, incarnation, &chosen, &mut report.findings).await?;
     Ok(report)
+}
+
+/// Decides which objects a verification reads.
+struct Scope<'a> {
+    incarnation: &'a IncarnationKey,
+    sample: Option<Sample>,
+    /// The keys of the objects that are marked as damaged. They belong to every sample.
+    known_damaged: BTreeSet<String>,
+    /// Set if only one backup is verified.
+    chain: Option<ChainObjects<'a>>,
+}
+
+/// One backup with those that it is based on, and the WAL that they require.
+struct ChainObjects<'a> {
+    backups: &'a [&'a BackupMetadata],
+    segment_names: &'a BTreeSet<String>,
+}
+
+impl Scope<'_> {
+    fn includes(&self, key: &str) -> bool {
+        let is_sampled =
+            self.known_damaged.contains(key) || self.sample.is_none_or(|sample| sample.includes(key));
+        is_sampled
+            && self
+                .chain
+                .as_ref()
+                .is_none_or(|chain| chain.contains(self.incarnation, key))
+    }
+
+    /// Returns the objects that are marked as damaged and are read again.
+    fn rechecked(&self) -> BTreeSet<String> {
+        self.known_damaged
+            .iter()
+            .filter(|key| self.includes(key))
+            .cloned()
+            .collect()
+    }
+}
+
+impl ChainObjects<'_> {
+    fn contains(&self, incarnation: &IncarnationKey, key: &str) -> bool {
+        let is_in_backup = |id: &str| key.starts_with(&format!("{}/", incarnation.backup_dir(id)));
+        self.segment_names.contains(file_name(key))
+            || self.backups.iter().any(|entry| is_in_backup(&entry.id))
+    }
+}
+
+/// Returns a warning for each of `backups` that may restore wrong rows.
+fn unreliability_warnings(chains: &Chains<'_>, backups: &[&BackupMetadata]) -> Vec<String> {
+    let verdicts = backups.iter().filter_map(|entry| chains.unreliable(&entry.id));
+    verdicts.map(|verdict| verdict.to_string()).collect()
 }
 
 /// Returns all backups, or the `requested` one together with the backups that it is based on.

@@ -1,4 +1,9 @@
-//! Selects the gaps in the archived WAL that an operator needs to know about.
+//! Selects the gaps in the archived WAL that an operator needs to know about. The `Inventory` lists the archived
+//! segments.
+//!
+//! Two kinds of gaps are harmless. One is an upload that is still running, while later segments have already arrived.
+//! The other is WAL that was written before archiving was enabled. A gap's `given_up` is set if a node discarded some
+//! of its segments without archiving them. Such a gap is never harmless.
 
 use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
 use crate::wal::inventory::{Inventory, SegmentRange, WalGap};
@@ -12,13 +17,19 @@ impl Inventory {
     /// Returns whether `gap` may be an upload in flight, which later ones have overtaken within `upload_time`.
     #[must_use]
     pub fn may_be_in_flight(&self, gap: &WalGap, now_ms: i64, upload_time: Duration) -> bool {
-        let first = crate::Segment::parse(&gap.first).map(|it| it.number(self.segment_bytes));
-        let last = self.segments.get(&gap.timeline).and_then(SegmentSet::last);
-        let is_near_end = first.zip(last).is_some_and(|(first, last)| {
-            last <= first + UPLOADS_AHEAD && !self.damaged.contains_key(&(gap.timeline, first))
-        });
-        let is_recent = |ms: i64| u128::from(ms.abs_diff(now_ms)) < upload_time.as_millis();
-        is_near_end && gap.given_up.is_none() && gap.before_ms.is_some_and(is_recent)
+        let Some(first_missing) = crate::Segment::parse(&gap.first) else {
+            return false;
+        };
+        let first_missing = first_missing.number(self.segment_bytes);
+        let last_archived = self.segments.get(&gap.timeline).and_then(SegmentSet::last);
+        let is_near_end = last_archived.is_some_and(|last| last <= first_missing + UPLOADS_AHEAD);
+        let has_other_cause =
+            gap.given_up.is_some() || self.damaged.contains_key(&(gap.timeline, first_missing));
+        // `before_ms` is when the segment after the gap was archived.
+        let is_recent = gap
+            .before_ms
+            .is_some_and(|ms| u128::from(ms.abs_diff(now_ms)) < upload_time.as_millis());
+        is_near_end && is_recent && !has_other_cause
     }
 
     /// [`Inventory::wal_gaps`] without the WAL that was written before archiving was enabled.
@@ -57,7 +68,6 @@ impl Inventory {
         let oldest = segments
             .chain(backups.map(|backup| self.segment_number(backup.start)))
             .min();
-        // A gap's `given_up` is set if a node discarded some of its segments without archiving them.
         self.unexpected_missing_ranges().into_iter().filter(move |gap| {
             oldest.is_some_and(|oldest| gap.last >= oldest)
                 || self

@@ -17,11 +17,20 @@ pub(crate) struct Snapshot {
 
 impl Snapshot {
     pub(crate) fn parse(record: &[u8]) -> Option<Snapshot> {
-        let (data, _) = main_data(record).filter(|_| record_type(record) == Some(RUNNING_XACTS))?;
-        let ([count, _, overflow, next, oldest, _], xids) = data.as_chunks().0.split_first_chunk()?;
-        let xids = xids.get(..usize::try_from(u32::from_le_bytes(*count)).ok()?);
+        if record_type(record) != Some(RUNNING_XACTS) {
+            return None;
+        }
+        let (data, _) = main_data(record)?;
+        // The data is a header of six 32-bit fields, followed by the transaction IDs.
+        let (fields, _) = data.as_chunks::<4>();
+        let (header, xids) = fields.split_first_chunk::<6>()?;
+        let [count, _subxact_count, overflow, next, oldest, _latest_completed] = header;
+        let count = usize::try_from(u32::from_le_bytes(*count)).ok()?;
+        // `record` may hold only the beginning of a long record.
+        let top_level_xids = xids.get(..count);
         Some(Snapshot {
-            running: xids.map(|xids| xids.iter().copied().map(u32::from_le_bytes).collect()),
+            running: top_level_xids.map(|xids| xids.iter().copied().map(u32::from_le_bytes).collect()),
+            // This field is a C `bool`, followed by padding.
             has_overflowed: overflow[0] != 0,
             next_xid: u32::from_le_bytes(*next),
             oldest_xid: u32::from_le_bytes(*oldest),
@@ -29,6 +38,7 @@ impl Snapshot {
     }
 }
 
+/// Builds a record with the single running transaction `running`.
 #[cfg(test)]
 pub(crate) fn snapshot_record(running: u32, has_overflowed: bool, next_xid: u32) -> Vec<u8> {
     let words = [1, 0, has_overflowed.into(), next_xid, running, 0, running];

@@ -19,10 +19,17 @@ const HAS_GID: u32 = 1 << 7;
 const HAS_DROPPED_STATS: u32 = 1 << 8;
 /// The size of `xl_xact_stats_item` before PostgreSQL 18, and since.
 const STATS_ITEM_BYTES: [usize; 2] = [12, 16];
+/// The sizes of the commit time and of the optional parts, or of one item of those that are arrays.
+const TIME_BYTES: usize = 8;
+const DBINFO_BYTES: usize = 8;
+const SUBXACT_BYTES: usize = 4;
+const RELFILELOCATOR_BYTES: usize = 12;
+const INVAL_BYTES: usize = 16;
 const ORIGIN_BYTES: usize = 16;
 /// PostgreSQL's timestamp epoch, 2000-01-01, in Unix milliseconds.
 pub(crate) const POSTGRES_EPOCH_MS: i64 = 946_684_800_000;
 
+/// Returns the type of a transaction record, such as `COMMIT`, or `None` for any other record.
 fn operation(record: &[u8]) -> Option<u8> {
     let (rmid, info) = record_type(record)?;
     (rmid == RM_XACT_ID).then_some(info & !HAS_INFO)
@@ -35,8 +42,15 @@ pub(crate) fn ends_prepared(record: &[u8]) -> bool {
 
 /// The time of a commit or abort record, in Unix microseconds.
 pub(crate) fn commit_time(record: &[u8]) -> Option<i64> {
-    operation(record).filter(|it| [COMMIT, ABORT, COMMIT_PREPARED, ABORT_PREPARED].contains(it))?;
-    Some(i64::from_le_bytes(*main_data(record)?.0.first_chunk()?).saturating_add(POSTGRES_EPOCH_MS * 1_000))
+    if !matches!(
+        operation(record)?,
+        COMMIT | ABORT | COMMIT_PREPARED | ABORT_PREPARED
+    ) {
+        return None;
+    }
+    let (data, _) = main_data(record)?;
+    let since_postgres_epoch = i64::from_le_bytes(*data.first_chunk::<TIME_BYTES>()?);
+    Some(since_postgres_epoch.saturating_add(POSTGRES_EPOCH_MS * 1_000))
 }
 
 /// Returns the transaction that the record commits or aborts.
@@ -45,7 +59,8 @@ pub(crate) fn ended_transaction(record: &[u8]) -> Option<u32> {
         COMMIT | ABORT => xid(record),
         COMMIT_PREPARED | ABORT_PREPARED => {
             let (data, length) = main_data(record)?;
-            let after_time = data.get(8..length)?;
+            let after_time = data.get(TIME_BYTES..length)?;
+            // The ID is in the data, not in the header. The server version is unknown, so try each layout.
             let mut layouts = STATS_ITEM_BYTES.into_iter();
             layouts.find_map(|item_bytes| prepared_transaction(after_time, item_bytes))
         }
@@ -53,6 +68,7 @@ pub(crate) fn ended_transaction(record: &[u8]) -> Option<u32> {
     }
 }
 
+/// Returns the leading 32-bit value, and the rest of `data`.
 fn split_word(data: &[u8]) -> Option<(u32, &[u8])> {
     let (word, rest) = data.split_first_chunk()?;
     Some((u32::from_le_bytes(*word), rest))
@@ -63,23 +79,27 @@ fn prepared_transaction(data: &[u8], stats_item_bytes: usize) -> Option<u32> {
     let (flags, mut rest) = split_word(data)?;
     let has = |flag: u32| flags & flag != 0;
     if has(HAS_DBINFO) {
-        rest = rest.get(8..)?;
+        rest = rest.get(DBINFO_BYTES..)?;
     }
     let arrays = [
-        (HAS_SUBXACTS, 4),
-        (HAS_RELFILELOCATORS, 12),
+        (HAS_SUBXACTS, SUBXACT_BYTES),
+        (HAS_RELFILELOCATORS, RELFILELOCATOR_BYTES),
         (HAS_DROPPED_STATS, stats_item_bytes),
-        (HAS_INVALS, 16),
+        (HAS_INVALS, INVAL_BYTES),
     ];
     for (_, item_bytes) in arrays.into_iter().filter(|(flag, _)| has(*flag)) {
         let (count, items) = split_word(rest)?;
-        rest = items.get(usize::try_from(count).ok()?.checked_mul(item_bytes)?..)?;
+        let array_bytes = usize::try_from(count).ok()?.checked_mul(item_bytes)?;
+        rest = items.get(array_bytes..)?;
     }
     let (xid, mut rest) = split_word(rest)?;
     if has(HAS_GID) {
-        rest = rest.get(rest.iter().position(|byte| *byte == 0)? + 1..)?;
+        // The transaction's name ends with a NUL.
+        let name_bytes = rest.iter().position(|byte| *byte == 0)? + 1;
+        rest = rest.get(name_bytes..)?;
     }
-    (rest.len() == if has(HAS_ORIGIN) { ORIGIN_BYTES } else { 0 }).then_some(xid)
+    let trailing_bytes = if has(HAS_ORIGIN) { ORIGIN_BYTES } else { 0 };
+    (rest.len() == trailing_bytes).then_some(xid)
 }
 
 #[cfg(test)]

@@ -22,6 +22,11 @@ pub(crate) const RMID_OFFSET: usize = 17;
 /// bytes.
 const RECORD_MAX: usize = 1200;
 pub(crate) const ALIGNMENT: usize = 8;
+/// PostgreSQL's `XLR_BLOCK_ID_*`: the first byte of each subheader, unless that references a data block.
+const ID_TOPLEVEL_XID: u8 = 252;
+const ID_ORIGIN: u8 = 253;
+const ID_DATA_LONG: u8 = 254;
+const ID_DATA_SHORT: u8 = 255;
 
 /// The leading bytes of a WAL record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,7 +60,7 @@ pub(crate) fn previous_record(record: &[u8]) -> Option<pg_formats::Lsn> {
 /// Returns the replication origin of a record that references no data blocks, such as a commit.
 pub(crate) fn origin(record: &[u8]) -> Option<u16> {
     match record.get(RECORD_HEADER_BYTES..)? {
-        [253, low, high, ..] => Some(u16::from_le_bytes([*low, *high])),
+        [ID_ORIGIN, low, high, ..] => Some(u16::from_le_bytes([*low, *high])),
         _ => None,
     }
 }
@@ -67,18 +72,18 @@ pub(crate) fn main_data(record: &[u8]) -> Option<(&[u8], usize)> {
     // Subheaders follow the record's header. The first byte of each states its kind.
     loop {
         let (kind, after) = rest.split_first()?;
-        match kind {
-            // `XLR_BLOCK_ID_ORIGIN`: skip the two-byte replication origin.
-            253 => rest = after.get(2..)?,
-            // `XLR_BLOCK_ID_TOPLEVEL_XID`: skip the four-byte transaction ID.
-            252 => rest = after.get(4..)?,
-            // `XLR_BLOCK_ID_DATA_SHORT`: a one-byte length precedes the data.
-            255 => {
+        match *kind {
+            // Skip the two-byte replication origin.
+            ID_ORIGIN => rest = after.get(2..)?,
+            // Skip the four-byte transaction ID.
+            ID_TOPLEVEL_XID => rest = after.get(4..)?,
+            // A one-byte length precedes the data.
+            ID_DATA_SHORT => {
                 let (length, after) = after.split_first()?;
                 return Some((after, usize::from(*length)));
             }
-            // `XLR_BLOCK_ID_DATA_LONG`: a four-byte length precedes the data.
-            254 => {
+            // A four-byte length precedes the data.
+            ID_DATA_LONG => {
                 let (length, after) = after.split_first_chunk::<4>()?;
                 return Some((after, usize::try_from(u32::from_le_bytes(*length)).ok()?));
             }
@@ -101,14 +106,18 @@ pub(crate) fn changed_relation(record: &[u8], server_version: u32) -> Option<Rel
     const MAX_BLOCK_ID: u8 = 32;
     const HAS_IMAGE: u8 = 0x10;
     const IMAGE_HAS_HOLE: u8 = 1;
-    let image_is_compressed = if server_version >= 150_000 { 0x1c } else { 0x02 };
+    // The compression flags of a full-page image changed in PostgreSQL 15.
+    let compression_flags = if server_version >= 150_000 { 0x1c } else { 0x02 };
+    // `XLogRecordBlockHeader` has four bytes. The header of a full-page image may follow, and then the relation.
     let ([id, flags, ..], mut rest) = record.get(RECORD_HEADER_BYTES..)?.split_first_chunk::<4>()?;
     if flags & HAS_IMAGE != 0 {
+        // `XLogRecordBlockImageHeader` has five bytes. A compressed image with a hole adds the two-byte hole length.
         let ([.., info], after) = rest.split_first_chunk::<5>()?;
-        let has_hole_length = info & IMAGE_HAS_HOLE != 0 && info & image_is_compressed != 0;
+        let has_hole_length = info & IMAGE_HAS_HOLE != 0 && info & compression_flags != 0;
         rest = after.get(if has_hole_length { 2 } else { 0 }..)?;
     }
-    let [_tablespace, database, file_number] = rest.as_chunks().0.first_chunk()?.map(u32::from_le_bytes);
+    let (oids, _) = rest.as_chunks::<4>();
+    let [_tablespace, database, file_number] = oids.first_chunk::<3>()?.map(u32::from_le_bytes);
     (*id <= MAX_BLOCK_ID).then_some(Relation {
         database,
         file_number,

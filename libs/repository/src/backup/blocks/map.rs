@@ -2,6 +2,10 @@
 //! digest is the hash of an 8 KiB block and, where it is reliable, the page's LSN.
 //!
 //! The digests take 0.3% of the database's size, so they are kept in an unlinked temporary file.
+//!
+//! The map also holds the parent backup's *stamp* of each file: a hash of its inode, size and timestamps. A file with
+//! the same stamp is not read again. A file is *combined* if a backup took some of its pages from another node's
+//! backup, where they have the same LSN but other hint bits.
 
 use super::BLOCK;
 use super::file_list::{self, Item, ItemKind, SourceState};
@@ -20,6 +24,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 const DIGEST_BYTES: u64 = Digest::BYTES as u64;
+/// The limit for `BlockMap::insert` that no LSN is below.
+const KEEP_NO_LSN: u64 = 0;
 
 #[derive(Debug)]
 pub(crate) struct BlockMap {
@@ -49,9 +55,9 @@ struct Slot {
 
 impl BlockMap {
     /// Loads the blocks of the last backup in `chain`, and then those of `interrupted`, an unfinished backup that is
-    /// being resumed. Page LSNs are kept only for the backups that `trusts_lsns` accepts. Files with another node's
-    /// hint bits are kept unread only with `may_combine`. `incarnation` locates the cluster's objects in the
-    /// repository, and `directory` holds the temporary file.
+    /// being resumed. Page LSNs are kept only for the backups that `trusts_lsns` accepts. Combined files are skipped
+    /// by their stamp only with `may_combine`. `incarnation` locates the cluster's objects in the repository, and
+    /// `directory` holds the temporary file.
     pub(crate) async fn load(
         repository: &Repository,
         incarnation: &IncarnationKey,
@@ -76,8 +82,12 @@ impl BlockMap {
         // The chain starts with the full backup, so newer digests overwrite older ones.
         for backup in chain {
             // A page that was modified during a backup can be torn in that backup, so only an LSN from before its start
-            // identifies the content. A limit of 0 keeps no LSN.
-            let keep_lsns_below = if trusts_lsns(backup) { backup.start.0 } else { 0 };
+            // identifies the content.
+            let keep_lsns_below = if trusts_lsns(backup) {
+                backup.start.0
+            } else {
+                KEEP_NO_LSN
+            };
             let parts = backup.load_parts(repository).await?;
             let part_numbers = (0..parts.len()).collect();
             let mut indexes = index::read_all(repository, incarnation, &backup.id, &parts, part_numbers);
@@ -98,6 +108,7 @@ impl BlockMap {
         Ok(map)
     }
 
+    /// Reserves a slot for each file in the parent's file list, and records the stamps.
     fn allocate_parent_files(&mut self, items: Vec<Item>, may_combine: bool) -> io::Result<()> {
         for item in items {
             let ItemKind::File {
@@ -126,7 +137,7 @@ impl BlockMap {
         self.stamped.remove(&*run.path);
         // The file may have grown or been created since the last backup.
         self.grow(run)?;
-        self.insert(run, 0)
+        self.insert(run, KEEP_NO_LSN)
     }
 
     /// Returns the parent's record of a file, if the file had `stamp` there too.

@@ -1,4 +1,9 @@
-//! A backup worker: takes batches from the planner, and reads, verifies, hashes and compresses them window by window.
+//! A backup worker: a thread that takes batches of files from the planner, and reads, verifies, hashes and compresses
+//! them into parts (the objects in which a backup is stored). It handles one *window* of `WINDOW_BYTES` at a time.
+//!
+//! A large file can be split over several workers, each of which reports its range as a `Piece`. An incremental backup
+//! is *packed*: it stores only changed blocks. It does not read a file whose *stamp* (a hash of its inode, size and
+//! timestamps) is the same as in the parent backup.
 
 use super::planner::{GROWTH_BYTES, Work};
 use super::source_file::{FileState, SourceFile, is_damaged, read_padded};
@@ -26,6 +31,8 @@ pub(super) struct Piece {
     pub entry: usize,
     pub range: Range<u64>,
     pub crc32c: u32,
+    /// Some pages are taken from an earlier backup although their hint bits differ, so the restored file will not match
+    /// `crc32c`.
     pub combined: bool,
     /// Set in the file's first piece.
     pub state: Option<FileState>,
@@ -35,10 +42,15 @@ pub(super) struct Piece {
 pub(super) struct WorkerReport {
     pub pieces: Vec<Piece>,
     pub damaged_pages: Vec<DamagedPage>,
+    /// The valid page with the highest LSN.
     pub newest_page: Option<(Lsn, DamagedPage)>,
 }
 
 impl WorkerReport {
+    fn is_newest(&self, lsn: Lsn) -> bool {
+        self.newest_page.as_ref().is_none_or(|(newest, _)| lsn > *newest)
+    }
+
     pub(super) fn merge(&mut self, other: WorkerReport) {
         self.pieces.extend(other.pieces);
         self.damaged_pages.extend(other.damaged_pages);
@@ -71,6 +83,7 @@ impl Worker {
         while let Some(batch) = next_batch()? {
             let mut spare_bytes = GROWTH_BYTES;
             for (position, work) in batch.steps {
+                // Without any bytes, this only checks whether the backup was canceled.
                 job.pace(0)?;
                 let entry = &job.entries[position];
                 match work {
@@ -209,14 +222,12 @@ impl Worker {
                 block,
             };
             if page.len() < PAGE_SIZE {
-                // A full disk leaves zeros, and the server may be extending the file.
-                wait_for_writes(file);
-                if page.iter().any(|byte| *byte != 0) && file.metadata()?.len() == end {
+                if is_damaged_partial_page(file, page, end)? {
                     self.report.damaged_pages.push(here());
                 }
             } else if is_damaged(page, first_page.wrapping_add(block), check, reread)? {
                 self.report.damaged_pages.push(here());
-            } else if Some(page::lsn(page)) > self.report.newest_page.as_ref().map(|(lsn, _)| *lsn) {
+            } else if self.report.is_newest(page::lsn(page)) {
                 self.report.newest_page = Some((page::lsn(page), here()));
             }
         }
@@ -240,6 +251,13 @@ impl Worker {
     fn refused(&self, why: impl Into<Refusal>) -> Error {
         self.job.context.targets.refused(why)
     }
+}
+
+/// Returns whether an incomplete `page`, which ends at offset `end` of a relation file, is damage. It is not if it has
+/// only zeros, as after a full disk, or if the server was extending the file.
+fn is_damaged_partial_page(file: &File, page: &[u8], end: u64) -> io::Result<bool> {
+    wait_for_writes(file);
+    Ok(page.iter().any(|byte| *byte != 0) && file.metadata()?.len() == end)
 }
 
 /// Keeps a file that has grown since it was planned within its batch. A file that WAL replay does not extend is copied

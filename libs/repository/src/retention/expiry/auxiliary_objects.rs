@@ -55,6 +55,21 @@ pub struct ExpiringItem {
     data_key: Option<String>,
 }
 
+impl ExpiringItem {
+    /// Describes an item that consists of one object. The caller fills in `marked_ms` and `due_ms`.
+    fn of_object(kind: AuxiliaryKind, listed: &ListedObject) -> ExpiringItem {
+        ExpiringItem {
+            sort: kind,
+            name: listed.key.clone(),
+            stored_bytes: listed.bytes,
+            marked_ms: None,
+            due_ms: 0,
+            keys: vec![listed.key.clone()],
+            data_key: None,
+        }
+    }
+}
+
 /// Marks an auxiliary item for deletion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct ItemMarker {
@@ -118,37 +133,15 @@ impl AuxiliaryObjects {
         policy: &RetentionPolicy,
         now_ms: i64,
     ) -> Vec<ExpiringItem> {
-        let backups: BTreeSet<&str> = snapshot.backups.iter().map(|entry| entry.id.as_str()).collect();
-        let is_older_than = |age_ms: i64| {
-            let since = now_ms.saturating_sub(age_ms);
-            move |listed: &&ListedObject| listed.modified_ms < since
-        };
-        // Builds the item for a single object. The loop at the end fills in `marked_ms` and `due_ms`.
-        let item_of = |kind, listed: &ListedObject| ExpiringItem {
-            sort: kind,
-            name: listed.key.clone(),
-            stored_bytes: listed.bytes,
-            marked_ms: None,
-            due_ms: 0,
-            keys: vec![listed.key.clone()],
-            data_key: None,
-        };
-        // Returns those of the given objects that are older than the `aside` period.
-        let expired_in = |kind, items: &'_ [ListedObject]| -> Vec<ExpiringItem> {
-            let old = items.iter().filter(is_older_than(policy.aside.ms));
-            old.map(|listed| item_of(kind, listed)).collect()
-        };
-        // Collect the expired items of each kind.
-        let mut items = expired_in(AuxiliaryKind::Quarantine, &self.quarantine);
-        items.extend(expired_in(AuxiliaryKind::Diverged, &self.diverged));
-        let drill_results = self.drill_results.iter().filter(|(listed, backup)| {
-            is_older_than(policy.evidence.ms)(&listed) && !backups.contains(backup.as_str())
-        });
-        items.extend(drill_results.map(|(listed, _)| ExpiringItem {
-            // A drill result's data keys are named after the last component of its object key.
-            data_key: listed.key.rsplit('/').next().map(str::to_owned),
-            ..item_of(AuxiliaryKind::Evidence, listed)
-        }));
+        let aside_cutoff_ms = now_ms.saturating_sub(policy.aside.ms);
+        let evidence_cutoff_ms = now_ms.saturating_sub(policy.evidence.ms);
+        let mut items = objects_written_before(aside_cutoff_ms, AuxiliaryKind::Quarantine, &self.quarantine);
+        items.extend(objects_written_before(
+            aside_cutoff_ms,
+            AuxiliaryKind::Diverged,
+            &self.diverged,
+        ));
+        items.extend(self.expiring_drill_results(snapshot, evidence_cutoff_ms));
         items.extend(self.expiring_dumps(incarnation, now_ms));
         // A marked item keeps its due time. For any other, the grace period starts now.
         for expiring in &mut items {
@@ -159,9 +152,24 @@ impl AuxiliaryObjects {
         items
     }
 
-    /// Returns the expired and the abandoned dumps. The caller fills in `marked_ms` and `due_ms`.
-    fn expiring_dumps(&self, incarnation: &IncarnationKey, now_ms: i64) -> Vec<ExpiringItem> {
-        // Group the objects by dump ID, the first path component below the directory of the dumps.
+    /// Returns the drill results from before `cutoff_ms` whose backup is gone.
+    fn expiring_drill_results(&self, snapshot: &RetentionSnapshot, cutoff_ms: i64) -> Vec<ExpiringItem> {
+        let backups: BTreeSet<&str> = snapshot.backups.iter().map(|entry| entry.id.as_str()).collect();
+        let mut items = Vec::new();
+        for (listed, backup) in &self.drill_results {
+            if listed.modified_ms < cutoff_ms && !backups.contains(backup.as_str()) {
+                items.push(ExpiringItem {
+                    // A drill result's data keys are named after the last component of its object key.
+                    data_key: listed.key.rsplit('/').next().map(str::to_owned),
+                    ..ExpiringItem::of_object(AuxiliaryKind::Evidence, listed)
+                });
+            }
+        }
+        items
+    }
+
+    /// Groups the objects of the dumps by dump ID, the first path component below the directory of the dumps.
+    fn objects_by_dump(&self, incarnation: &IncarnationKey) -> BTreeMap<&str, Vec<&ListedObject>> {
         let mut objects: BTreeMap<&str, Vec<&ListedObject>> = BTreeMap::new();
         let dumps_prefix = format!("{}/", incarnation.dumps());
         for listed in &self.dump_objects {
@@ -173,27 +181,27 @@ impl AuxiliaryObjects {
                 objects.entry(id).or_default().push(listed);
             }
         }
+        objects
+    }
+
+    /// Returns the kind of the dump `id`, which consists of `objects`, if it is expired or abandoned.
+    fn expired_dump_kind(&self, id: &str, objects: &[&ListedObject], now_ms: i64) -> Option<AuxiliaryKind> {
+        if let Some(dump) = self.dumps.iter().find(|dump| dump.id == id) {
+            return (dump.keep_until_ms? < now_ms).then_some(AuxiliaryKind::Dump);
+        }
+        // A dump without metadata is unfinished.
+        let last_write_ms = objects.iter().map(|listed| listed.modified_ms).max()?;
+        let is_abandoned = last_write_ms < now_ms.saturating_sub(ABANDONED_BACKUP_MS);
+        is_abandoned.then_some(AuxiliaryKind::UnfinishedDump)
+    }
+
+    /// Returns the expired and the abandoned dumps. The caller fills in `marked_ms` and `due_ms`.
+    fn expiring_dumps(&self, incarnation: &IncarnationKey, now_ms: i64) -> Vec<ExpiringItem> {
         let mut expired_items = Vec::new();
-        for (id, objects) in objects {
-            // A dump without metadata is unfinished.
-            let dump = self.dumps.iter().find(|dump| dump.id == id);
-            let (kind, is_expired) = match dump {
-                Some(dump) => (
-                    AuxiliaryKind::Dump,
-                    dump.keep_until_ms.is_some_and(|until| until < now_ms),
-                ),
-                None => {
-                    let newest = objects.iter().map(|listed| listed.modified_ms).max();
-                    let since = now_ms.saturating_sub(ABANDONED_BACKUP_MS);
-                    (
-                        AuxiliaryKind::UnfinishedDump,
-                        newest.is_some_and(|newest| newest < since),
-                    )
-                }
-            };
-            if !is_expired {
+        for (id, objects) in self.objects_by_dump(incarnation) {
+            let Some(kind) = self.expired_dump_kind(id, &objects, now_ms) else {
                 continue;
-            }
+            };
             // Delete the metadata first, so that a partly deleted dump is never listed.
             let metadata_key = incarnation.dump(id);
             let rest = objects
@@ -233,17 +241,7 @@ impl AuxiliaryObjects {
         expiring: &[ExpiringItem],
     ) -> Result<(), Error> {
         let (repository, incarnation) = (sweeper.repository, sweeper.incarnation);
-        // Remove the markers of items that are gone or no longer expired.
-        for (name, (key, mark)) in &self.marks {
-            if expiring.iter().any(|expiring_item| expiring_item.name == *name) {
-                continue;
-            }
-            // An item without objects was deleted by an interrupted run, which may have left its data keys.
-            if !self.has_objects_of(incarnation, name) {
-                delete_data_keys(sweeper, mark.data_key.as_deref()).await?;
-            }
-            repository.delete(key).await?;
-        }
+        self.remove_stale_markers(sweeper, expiring).await?;
         // Mark each expired item, and delete it if it is due. The marker, named by a hash of the item's name, goes
         // last.
         for expiring_item in expiring {
@@ -275,6 +273,36 @@ impl AuxiliaryObjects {
         }
         Ok(())
     }
+
+    /// Removes the markers of items that are gone or no longer expired.
+    async fn remove_stale_markers(
+        &self,
+        sweeper: &mut Sweeper<'_>,
+        expiring: &[ExpiringItem],
+    ) -> Result<(), Error> {
+        let (repository, incarnation) = (sweeper.repository, sweeper.incarnation);
+        for (name, (key, mark)) in &self.marks {
+            if expiring.iter().any(|expiring_item| expiring_item.name == *name) {
+                continue;
+            }
+            // An item without objects was deleted by an interrupted run, which may have left its data keys.
+            if !self.has_objects_of(incarnation, name) {
+                delete_data_keys(sweeper, mark.data_key.as_deref()).await?;
+            }
+            repository.delete(key).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns those of `objects` that were written before `cutoff_ms`, as items of this `kind`.
+fn objects_written_before(
+    cutoff_ms: i64,
+    kind: AuxiliaryKind,
+    objects: &[ListedObject],
+) -> Vec<ExpiringItem> {
+    let old = objects.iter().filter(|listed| listed.modified_ms < cutoff_ms);
+    old.map(|listed| ExpiringItem::of_object(kind, listed)).collect()
 }
 
 /// Deletes the data keys of an item whose objects are gone. `id` is `None` for a kind without data keys.

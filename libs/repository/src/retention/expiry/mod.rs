@@ -195,17 +195,17 @@ async fn expire_once(run: ExpiryRun<'_>) -> Result<ExpiryReport, Error> {
         policy,
         now_ms,
         running_backups,
-        dry_run,
-        progress,
+        ..
     } = run;
     let (snapshot, decision) =
         RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
     // Only `expire_with_progress` passes a callback, and only it reports the restorable time ranges, because they
     // require listing all WAL.
-    let (before, after) = match progress {
-        Some(_) => Some(snapshot.windows(repository, incarnation, &decision).await?).unzip(),
-        None => (None, None),
+    let windows = match run.progress {
+        Some(_) => Some(snapshot.windows(repository, incarnation, &decision).await?),
+        None => None,
     };
+    let (before, after) = windows.unzip();
     let auxiliary = AuxiliaryObjects::load(repository, incarnation).await?;
     let mut report = ExpiryReport {
         beside: auxiliary.expiring(incarnation, &snapshot, policy, now_ms),
@@ -218,39 +218,70 @@ async fn expire_once(run: ExpiryRun<'_>) -> Result<ExpiryReport, Error> {
         after,
         verdict: decision,
     };
-    if dry_run {
-        return Ok(report);
+    if !run.dry_run {
+        mark_and_sweep(run, &snapshot, &auxiliary, &mut report).await?;
     }
+    Ok(report)
+}
+
+/// Marks what `report` lists as expired, deletes what is due, and adds the outcome to `report`.
+async fn mark_and_sweep(
+    run: ExpiryRun<'_>,
+    snapshot: &RetentionSnapshot,
+    auxiliary: &AuxiliaryObjects,
+    report: &mut ExpiryReport,
+) -> Result<(), Error> {
+    let (repository, incarnation) = (run.repository, run.incarnation);
     // The markers of a run that cannot delete would stay, block pins, and declare stored WAL expired.
     repository.check_may_delete(incarnation).await?;
-    // Finish the deletions of interrupted runs, update the marks, and delete the backups that are due.
     let mut sweeper = Sweeper {
         repository,
         incarnation,
-        policy,
-        now_ms,
+        policy: run.policy,
+        now_ms: run.now_ms,
         deleted: DeletionSummary::default(),
         deferred: Vec::new(),
         has_spared_parent: false,
-        progress: progress.unwrap_or(&|_| {}),
+        progress: run.progress.unwrap_or(&|_| {}),
     };
+    // Finish the deletions of interrupted runs, update the marks, and delete the backups that are due.
     sweeper
-        .resume_interrupted_deletions(&snapshot, &report.going)
+        .resume_interrupted_deletions(snapshot, &report.going)
         .await?;
-    sweeper.mark(&snapshot, &report).await?;
-    sweeper.sweep_backups(&snapshot, &report.going).await?;
+    sweeper.mark(snapshot, report).await?;
+    sweeper.sweep_backups(snapshot, &report.going).await?;
+    expire_wal(&mut sweeper, run.running_backups).await?;
+    auxiliary.mark_and_sweep(&mut sweeper, &report.beside).await?;
+    remove_leftovers(repository, incarnation).await?;
+    report.deleted = sweeper.deleted;
+    report.put_off = sweeper.deferred;
+    Ok(())
+}
+
+/// Marks and deletes the expired WAL, unless a running backup may need it.
+async fn expire_wal(sweeper: &mut Sweeper<'_>, running_backups: &[String]) -> Result<(), Error> {
     // Evaluate the policy again, so that WAL retention is based on the backups that exist now.
-    let (snapshot, decision) =
-        RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
-    if let Some(id) = snapshot.overtaken_backup(&decision, now_ms) {
+    let (snapshot, decision) = RetentionSnapshot::evaluate(
+        sweeper.repository,
+        sweeper.incarnation,
+        running_backups,
+        sweeper.policy,
+        sweeper.now_ms,
+    )
+    .await?;
+    if let Some(id) = snapshot.overtaken_backup(&decision, sweeper.now_ms) {
         sweeper.deferred.push(DeferredDeletion {
             backup: id.clone(),
             why: "the backup may still be running, so the expired WAL is kept".to_owned(),
         });
     } else if !sweeper.has_spared_parent {
-        wal::mark_and_sweep(&mut sweeper, &snapshot, &decision).await?;
+        wal::mark_and_sweep(sweeper, &snapshot, &decision).await?;
     }
-    auxiliary.mark_and_sweep(&mut sweeper, &report.beside).await?;
+    Ok(())
+}
+
+/// Removes the damage marks that no longer count, and the directories that have become empty.
+async fn remove_leftovers(repository: &Repository, incarnation: &IncarnationKey) -> Result<(), Error> {
     crate::damage::remove_marks(repository, incarnation, &Default::default()).await?;
     for directory in [
         incarnation.backups(),
@@ -260,9 +291,7 @@ async fn expire_once(run: ExpiryRun<'_>) -> Result<ExpiryReport, Error> {
     ] {
         repository.store.remove_empty_directories(&directory).await;
     }
-    report.deleted = sweeper.deleted;
-    report.put_off = sweeper.deferred;
-    Ok(report)
+    Ok(())
 }
 
 impl Repository {

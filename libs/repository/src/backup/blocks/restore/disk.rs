@@ -1,4 +1,9 @@
-//! Writes blocks to the destination of a restore, and reuses those that the destination or the seed already has.
+//! The file operations of a block-by-block restore. They run on a limited number of blocking threads.
+//!
+//! The unit of work is a `Run`: consecutive 8 KiB blocks of one file, with their hashes. `reuse_local_blocks` first
+//! finds the blocks that need not be fetched. A *delta* restore keeps those that the destination already has, and
+//! others can be copied from the *seed*, an old data directory. `write` then writes the remaining blocks from a fetched
+//! part (one of the objects in which the backup is stored).
 
 use super::claims::{Files, target_files};
 use super::{Seed, WINDOW_BLOCKS};
@@ -13,6 +18,7 @@ use crate::restore::delta_restore::{CONTROL_FILE, NEXT_CONTROL_FILE};
 use crate::restore::direct_io::DirectWriter;
 use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
 use parking_lot::RwLock;
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -165,18 +171,18 @@ impl RestoreDisk {
                 // First keep what the destination already has, and then look for the remaining blocks in the seed.
                 let mut differing = vec![run.clone()];
                 if self.is_delta {
-                    differing = differing_blocks(run, &file, &mut buffer).0;
+                    differing = compare_blocks(run, &file, &mut buffer).differing;
                 }
                 for run in differing {
                     let Some(seed) = &seed else {
                         missing.push(run);
                         continue;
                     };
-                    let (rest, content) = differing_blocks(&run, seed, &mut buffer);
+                    let in_seed = compare_blocks(&run, seed, &mut buffer);
                     // Copy the seed's whole range. The blocks that differ are fetched and overwritten later.
-                    file.write_all_at(content, run.file_range().start)
+                    file.write_all_at(in_seed.content, run.file_range().start)
                         .map_err(with_path(path))?;
-                    missing.extend(rest);
+                    missing.extend(in_seed.differing);
                 }
             }
         }
@@ -200,25 +206,16 @@ impl RestoreDisk {
                 _ => None,
             };
             for run in runs {
-                // All-zero blocks are not stored in the part.
-                let zeros;
-                let content = match run.part_range() {
-                    Some(range) => reader.read(range),
-                    None => {
-                        zeros = vec![0; run.bytes() as usize];
-                        Ok(zeros.as_slice())
-                    }
-                };
-                let content = match content.and_then(|content| run.check(content).map(|()| content)) {
+                let content = match verified_content(run, reader) {
                     Ok(content) => content,
                     Err(damage) => return Ok(Err(damage)),
                 };
                 let offset = run.file_range().start;
-                match &mut direct {
-                    Some(direct) => direct.write_at(content, offset),
-                    None => file.write_all_at(content, offset),
-                }
-                .map_err(with_path(path))?;
+                let written = match &mut direct {
+                    Some(direct) => direct.write_at(&content, offset),
+                    None => file.write_all_at(&content, offset),
+                };
+                written.map_err(with_path(path))?;
             }
             if direct.is_none() {
                 // Start the writeback now, so that the final flush has less to do. That flush reports any error.
@@ -229,26 +226,49 @@ impl RestoreDisk {
     }
 }
 
+/// Reads the blocks of `run` from the part, and checks their hashes.
+fn verified_content<'a>(run: &Run, reader: &'a mut PartReader) -> Result<Cow<'a, [u8]>, Damage> {
+    let content = match run.part_range() {
+        Some(range) => Cow::Borrowed(reader.read(range)?),
+        // All-zero blocks are not stored in the part.
+        None => Cow::Owned(vec![0_u8; run.bytes() as usize]),
+    };
+    run.check(&content)?;
+    Ok(content)
+}
+
 /// Gives the kernel `advice` about the range of `file` that several `runs` span. A single run is not worth the call.
 fn advise(file: &File, runs: &[Run], advice: PosixFadviseAdvice) {
     if let [first, .., last] = runs {
         let (start, end) = (first.file_range().start, last.file_range().end);
         // A sparse selection, as from an incremental backup, must not make the kernel read the blocks between its runs.
         let is_dense = runs.iter().map(Run::bytes).sum::<u64>() * 2 >= end.saturating_sub(start);
-        if start < end && (is_dense || advice != PosixFadviseAdvice::POSIX_FADV_WILLNEED) {
+        let would_read_too_much = advice == PosixFadviseAdvice::POSIX_FADV_WILLNEED && !is_dense;
+        if start < end && !would_read_too_much {
             let _ = posix_fadvise(file, start.cast_signed(), (end - start).cast_signed(), advice);
         }
     }
 }
 
-/// Returns the blocks of `run` that differ in `file`, and the file's content in the run's range.
-fn differing_blocks<'a>(run: &Run, file: &File, buffer: &'a mut [u8]) -> (Vec<Run>, &'a [u8]) {
+/// The result of comparing a run with a local file.
+struct Comparison<'a> {
+    /// The blocks whose hash differs in the file.
+    differing: Vec<Run>,
+    /// The file's content in the run's range.
+    content: &'a [u8],
+}
+
+/// Reads the range of `run` from `file` into `buffer`, and compares each block with its hash.
+fn compare_blocks<'a>(run: &Run, file: &File, buffer: &'a mut [u8]) -> Comparison<'a> {
     let length = file.read_at(&mut buffer[..run.bytes() as usize], run.file_range().start);
     let content = &buffer[..length.unwrap_or(0)];
     // `select` asks about each block in order. A block beyond the end of `content` counts as differing.
     let mut pairs = run.digests.iter().zip(content.chunks(BLOCK as usize));
     let differs = |_| !pairs.next().is_some_and(|(digest, block)| digest.matches(block));
-    (run.select(WINDOW_BLOCKS, differs), content)
+    Comparison {
+        differing: run.select(WINDOW_BLOCKS, differs),
+        content,
+    }
 }
 
 /// Returns a function that prefixes an error with the file's path.
