@@ -45,11 +45,6 @@ struct Used {
 impl Globals {
     /// Reads the options of [`Cli`] from `matches`, which may come from an unfinished command line.
     pub fn new(matches: &ArgMatches) -> Globals {
-        let levels = std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1));
-        let typed = levels.flat_map(|level| {
-            let ids = level.ids().map(|id| id.as_str().to_owned());
-            ids.filter(|id| level.value_source(id) == Some(ValueSource::CommandLine))
-        });
         Globals {
             endpoint: matches.get_one("endpoint").cloned(),
             cluster: matches.get_one("cluster").cloned(),
@@ -57,7 +52,7 @@ impl Globals {
             plaintext: matches.get_one("plaintext") == Some(&true),
             output: matches.get_one("output").copied().unwrap_or(Format::Table),
             timeout: matches.get_one("timeout").copied().unwrap_or(Cli::TIMEOUT),
-            typed: typed.collect(),
+            typed: typed_options(matches),
             used: Rc::default(),
         }
     }
@@ -129,7 +124,11 @@ impl Globals {
     pub async fn selected_cluster(&self) -> Result<Option<SelectedCluster>, Failure> {
         let name = self.cluster();
         let by_name = name.map(SelectedCluster::named);
-        if name.map_or(!self.is_typed("endpoint"), |name| context::saved(name).is_none()) {
+        let has_agents_to_ask = match name {
+            Some(name) => context::saved(name).is_some(),
+            None => self.is_typed("endpoint"),
+        };
+        if !has_agents_to_ask {
             return Ok(by_name);
         }
         let session = self.session()?;
@@ -144,7 +143,8 @@ impl Globals {
         }
     }
 
-    /// Warns about the options on the command line that the finished command has not used.
+    /// Warns about the options on the command line that the finished command has not used. `has_used` lists the IDs of
+    /// those that it has used without a session.
     pub fn warn_about_unused(&self, has_used: &[&str]) {
         let here = Inapplicable("on this command");
         here.warn("--cluster", self.is_typed("cluster") && !self.used.cluster.get());
@@ -153,4 +153,18 @@ impl Globals {
             here.warn(&format!("--{}", id.replace('_', "-")), is_unused);
         }
     }
+}
+
+/// Collects the IDs of the options on the command line, from the command and each of its subcommands.
+fn typed_options(matches: &ArgMatches) -> BTreeSet<String> {
+    let mut typed = match matches.subcommand() {
+        Some((_, subcommand)) => typed_options(subcommand),
+        None => BTreeSet::new(),
+    };
+    for id in matches.ids() {
+        if matches.value_source(id.as_str()) == Some(ValueSource::CommandLine) {
+            typed.insert(id.as_str().to_owned());
+        }
+    }
+    typed
 }

@@ -28,8 +28,10 @@ const SERVER: &str = "SELECT current_database() AS database, session_user AS \"u
 
 /// A load that is about to begin.
 pub struct Load<'a> {
+    /// The cluster name and system identifier (the incarnation) that the data comes from.
     pub source: &'a IncarnationKey,
     pub objects: Objects<'a>,
+    /// Whether `--clean` was given, which replaces existing objects.
     pub clean: bool,
 }
 
@@ -189,13 +191,13 @@ impl Load<'_> {
         }
     }
 
-    /// Refuses a destination that is only implied, unless it has the source's name.
     fn check_is_meant(&self, server: &Server, naming: Naming) -> Result<(), Failure> {
-        let refused = |message, hint| Failure::Refused {
-            id: "destination-not-named".to_owned(),
-            message,
-            hint,
-        };
+        self.check_database_is_meant(server, naming)?;
+        self.check_cluster_is_meant(server, naming)
+    }
+
+    /// Refuses a database that is only implied, unless it has the source's name.
+    fn check_database_is_meant(&self, server: &Server, naming: Naming) -> Result<(), Failure> {
         let is_named = match naming.database {
             Origin::Connection => true,
             Origin::Environment => !self.clean,
@@ -206,7 +208,7 @@ impl Load<'_> {
             && source != server.database
         {
             let dbname = |name| pg_quote::conninfo_value(name);
-            return Err(refused(
+            return Err(not_named(
                 format!(
                     "cannot load database \"{source}\" into database \"{}\", which --connection does not name",
                     server.database
@@ -218,12 +220,17 @@ impl Load<'_> {
                 ),
             ));
         }
+        Ok(())
+    }
+
+    /// Refuses to replace data in another cluster than the source's, if that server is only implied.
+    fn check_cluster_is_meant(&self, server: &Server, naming: Naming) -> Result<(), Failure> {
         if self.clean
             && !naming.names_server
             && let Some(cluster) = &server.cluster
             && cluster != self.source.cluster()
         {
-            return Err(refused(
+            return Err(not_named(
                 format!(
                     "cannot replace data in cluster \"{cluster}\" with that of cluster \"{}\": --connection names no server",
                     self.source.cluster()
@@ -284,6 +291,14 @@ impl Load<'_> {
     }
 }
 
+fn not_named(message: String, hint: String) -> Failure {
+    Failure::Refused {
+        id: "destination-not-named".to_owned(),
+        message,
+        hint,
+    }
+}
+
 fn check_writable(server: &Server) -> Result<(), Failure> {
     let why = match server {
         Server { is_standby: true, .. } => "it is a standby",
@@ -312,9 +327,11 @@ enum Origin {
     Default,
 }
 
+/// How explicitly the user has named the destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Naming {
-    /// A variable such as `PGHOST` does not count, because it can be left over from other work.
+    /// Whether the connection string names the server. A variable such as `PGHOST` does not count, because it can be
+    /// left over from other work.
     names_server: bool,
     database: Origin,
 }
@@ -328,16 +345,19 @@ impl Naming {
                 .and_then(|it| it.get(name))
                 .is_some_and(|it| !it.is_empty())
         };
-        // libpq's last resort is the user's name, so any other name is from a service file or a variable.
         let is_from_variable = variable("PGDATABASE").as_ref() == Some(&server.database);
-        let database = match () {
-            () if has("dbname") || has("service") && given.as_ref().is_some_and(service_names_database) => {
-                Origin::Connection
-            }
-            () if is_from_variable => Origin::Environment,
-            () if server.database == server.user => Origin::Default,
-            () if has("service") => Origin::Connection,
-            () => Origin::Environment,
+        let is_from_own_service = || has("service") && given.as_ref().is_some_and(service_names_database);
+        let database = if has("dbname") || is_from_own_service() {
+            Origin::Connection
+        } else if is_from_variable {
+            Origin::Environment
+        } else if server.database == server.user {
+            // libpq's last resort is the user's name. Any other name is from a service file or a variable.
+            Origin::Default
+        } else if has("service") {
+            Origin::Connection
+        } else {
+            Origin::Environment
         };
         Naming {
             names_server: crate::server::names_server(connection),

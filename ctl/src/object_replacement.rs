@@ -60,20 +60,24 @@ impl ObjectReplacement {
     }
 }
 
-/// Copies the script, whose `DROP` statements precede the comment on its first object.
+/// Copies the script, and makes its `DROP` statements for keys and indexes ignore the errors about inherited ones. All
+/// `DROP` statements precede the script's first object, so the rest is copied unchanged.
 fn relay(mut script: impl BufRead, mut psql: impl Write) -> io::Result<()> {
-    let (mut line, mut is_in_name) = (Vec::new(), false);
+    let mut line = Vec::new();
+    // A quoted identifier can contain line breaks, and text that looks like a statement.
+    let mut ends_in_quotes = false;
     while script.read_until(b'\n', &mut line)? > 0 {
-        let is_start = !is_in_name;
-        if is_start && (line.starts_with(b"-- Name: ") || line.starts_with(b"-- Data for Name: ")) {
+        let starts_in_quotes = ends_in_quotes;
+        if !starts_in_quotes && introduces_object(&line) {
             psql.write_all(&line)?;
             break;
         }
-        is_in_name ^= line.iter().fold(false, |is_odd, byte| is_odd ^ (*byte == b'"'));
-        if is_start && !is_in_name && drops_key_or_index(&String::from_utf8_lossy(&line)) {
-            // Whatever really depends on the object also prevents the later DROP TABLE.
-            let handler = "EXCEPTION WHEN invalid_table_definition OR dependent_objects_still_exist THEN END $pgctl$;\n";
-            line = [b"DO $pgctl$ BEGIN ", &line[..], handler.as_bytes()].concat();
+        if has_unpaired_quote(&line) {
+            ends_in_quotes = !starts_in_quotes;
+        }
+        let is_self_contained = !starts_in_quotes && !ends_in_quotes;
+        if is_self_contained && drops_key_or_index(&String::from_utf8_lossy(&line)) {
+            line = ignoring_dependency_errors(&line);
         }
         psql.write_all(&line)?;
         line.clear();
@@ -81,6 +85,24 @@ fn relay(mut script: impl BufRead, mut psql: impl Write) -> io::Result<()> {
     io::copy(&mut script, &mut psql).map(drop)
 }
 
+/// Returns whether `line` is the comment that `pg_restore` writes before an object's definition or data.
+fn introduces_object(line: &[u8]) -> bool {
+    line.starts_with(b"-- Name: ") || line.starts_with(b"-- Data for Name: ")
+}
+
+fn has_unpaired_quote(line: &[u8]) -> bool {
+    line.iter().filter(|byte| **byte == b'"').count() % 2 == 1
+}
+
+/// Wraps a statement in a `DO` block. Ignoring the errors is safe, because anything that really depends on the object
+/// also prevents the later `DROP TABLE`.
+fn ignoring_dependency_errors(statement: &[u8]) -> Vec<u8> {
+    let handler =
+        "EXCEPTION WHEN invalid_table_definition OR dependent_objects_still_exist THEN END $pgctl$;\n";
+    [b"DO $pgctl$ BEGIN ".as_slice(), statement, handler.as_bytes()].concat()
+}
+
+/// A line that contains the quote tag of the `DO` block does not count, because it cannot be wrapped.
 fn drops_key_or_index(line: &str) -> bool {
     let drops_key = line.starts_with("ALTER TABLE ") && line.contains(" DROP CONSTRAINT IF EXISTS ");
     (drops_key || line.starts_with("DROP INDEX IF EXISTS ")) && !line.contains("$pgctl$")

@@ -119,27 +119,34 @@ fn fit<'a>(
     rows: Vec<Vec<String>>,
     width: usize,
 ) -> (String, &'a [&'a str]) {
-    let without = |omitted: &[&str]| {
-        let kept = Vec::from_iter(headings.iter().copied().filter(|it| !omitted.contains(it)));
-        let cells = |row: &Vec<String>| {
-            row.iter()
-                .zip(headings)
-                .filter(|(_, it)| kept.contains(it))
-                .map(|(cell, _)| cell.clone())
-                .collect()
-        };
-        format_table(&kept, rows.iter().map(cells))
+    for count in 0..optional.len() {
+        let omitted = &optional[..count];
+        let text = format_without(headings, &rows, omitted);
+        if headings_fit(&text, width) {
+            return (text, omitted);
+        }
+    }
+    (format_without(headings, &rows, optional), optional)
+}
+
+/// Formats a table without the columns whose headings are in `omitted`.
+fn format_without(headings: &[&str], rows: &[Vec<String>], omitted: &[&str]) -> String {
+    let kept = Vec::from_iter(headings.iter().copied().filter(|it| !omitted.contains(it)));
+    let cells = |row: &Vec<String>| {
+        row.iter()
+            .zip(headings)
+            .filter(|(_, it)| kept.contains(it))
+            .map(|(cell, _)| cell.clone())
+            .collect()
     };
-    // The last column is free text, which may continue on the next line.
-    let fits = |text: &String| {
-        text.lines()
-            .next()
-            .is_none_or(|first| first.chars().count() + 12 <= width)
-    };
-    let mut candidates = (0..optional.len()).map(|count| (without(&optional[..count]), &optional[..count]));
-    candidates
-        .find(|(text, _)| fits(text))
-        .unwrap_or_else(|| (without(optional), optional))
+    format_table(&kept, rows.iter().map(cells))
+}
+
+/// Measures only the line of headings, because the last column is free text, which may continue on the next line.
+fn headings_fit(table: &str, width: usize) -> bool {
+    const SPACE_FOR_LAST_COLUMN: usize = 12;
+    let headings = table.lines().next();
+    headings.is_none_or(|line| line.chars().count() + SPACE_FOR_LAST_COLUMN <= width)
 }
 
 /// Formats rows as aligned columns under their headings.

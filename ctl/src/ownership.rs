@@ -32,16 +32,10 @@ impl LocalCluster {
     /// # Errors
     /// Fails if a state directory exists but cannot be read.
     pub fn find(repositories: &Repositories) -> Result<Option<LocalCluster>, Failure> {
-        let default_state_dir = || {
-            let path = std::env::var_os("PGCTL_NODE_CONFIG").map(PathBuf::from);
-            let paths = path.into_iter().chain([DEFAULT_CONFIG.into()]);
-            // Skip unreadable files: a user who cannot read `node.toml` is not acting for that node.
-            let mut files = paths.filter_map(|path| local_node::read(&path).ok());
-            files.find_map(|file| file.state_dir())
-        };
         let mut ids = Vec::new();
         if let Some(directory) = local_node::read(&repositories.config)?.state_dir() {
             read_ids(&directory, &mut ids)?;
+            // A node with a data directory but no cluster ID owns nothing.
             if ids.is_empty() && repositories.postgres()?.system_id().is_some() {
                 return Ok(Some(LocalCluster { ids }));
             }
@@ -71,30 +65,37 @@ impl LocalCluster {
         let owner = foreign_owner(repository, key, &self.ids)
             .await
             .map_err(repository_failure)?;
-        Ok(owner.map(|owner| {
-            let (name, cluster, incarnation) = (repository.name(), key.cluster(), key.incarnation());
-            let (membership, remedy) = match self.ids.last() {
-                Some(id) => (
-                    format!("belongs to cluster {id}"),
-                    format!(
-                        "If that cluster is permanently gone, first run: pgctl repo take-over --repository \
-                         {name} --cluster {cluster} --incarnation {incarnation} --by {id}"
-                    ),
+        Ok(owner.map(|owner| self.not_owner(repository, key, &owner)))
+    }
+
+    fn not_owner(
+        &self,
+        repository: &Repository,
+        key: &IncarnationKey,
+        owner: &dyn std::fmt::Display,
+    ) -> Failure {
+        let (name, cluster, incarnation) = (repository.name(), key.cluster(), key.incarnation());
+        let (membership, remedy) = match self.ids.last() {
+            Some(id) => (
+                format!("belongs to cluster {id}"),
+                format!(
+                    "If that cluster is permanently gone, first run: pgctl repo take-over --repository \
+                     {name} --cluster {cluster} --incarnation {incarnation} --by {id}"
                 ),
-                None => (
-                    "has not joined a cluster".to_owned(),
-                    "If this node belongs to that cluster, first start its agent.".to_owned(),
-                ),
-            };
-            Failure::Refused {
-                id: "not-owner".to_owned(),
-                message: format!(
-                    "cannot change incarnation \"{key}\" in repository \"{name}\": its owner is cluster \
-                     {owner}, but this node {membership}"
-                ),
-                hint: format!("Nothing was changed. Run the command on a node of the owner. {remedy}"),
-            }
-        }))
+            ),
+            None => (
+                "has not joined a cluster".to_owned(),
+                "If this node belongs to that cluster, first start its agent.".to_owned(),
+            ),
+        };
+        Failure::Refused {
+            id: "not-owner".to_owned(),
+            message: format!(
+                "cannot change incarnation \"{key}\" in repository \"{name}\": its owner is cluster \
+                 {owner}, but this node {membership}"
+            ),
+            hint: format!("Nothing was changed. Run the command on a node of the owner. {remedy}"),
+        }
     }
 }
 
@@ -131,6 +132,15 @@ impl Repositories {
         check_owner(self, &targets).await?;
         Ok(opened)
     }
+}
+
+/// Returns the state directory of this machine's node.
+fn default_state_dir() -> Option<PathBuf> {
+    let path = std::env::var_os("PGCTL_NODE_CONFIG").map(PathBuf::from);
+    let paths = path.into_iter().chain([DEFAULT_CONFIG.into()]);
+    // Skip unreadable files: a user who cannot read `node.toml` is not acting for that node.
+    let mut files = paths.filter_map(|path| local_node::read(&path).ok());
+    files.find_map(|file| file.state_dir())
 }
 
 /// Appends the cluster ID in `directory` to `ids`. Also searches the subdirectories that are named after a major

@@ -70,16 +70,20 @@ impl PostgresSection {
             ("PGUSER", Some(&self.superuser)),
             ("PGHOST", self.socket_dir_in_use()),
         ];
-        let mut fallbacks = fallbacks
-            .into_iter()
-            .filter(|(name, _)| Uid::effective().is_root() && std::env::var_os(name).is_none())
-            .filter_map(|(name, value)| Some((name, value?.clone())));
-        // If the last attempt fails too, the first use reports why.
-        while !prepare_login(&mut psql)
-            && let Some(fallback) = fallbacks.next()
-        {
-            psql.environment.push(fallback);
+        if prepare_login(&mut psql) || !Uid::effective().is_root() {
+            return psql;
         }
+        for (name, value) in fallbacks {
+            let Some(value) = value else { continue };
+            if std::env::var_os(name).is_some() {
+                continue;
+            }
+            psql.environment.push((name, value.clone()));
+            if prepare_login(&mut psql) {
+                break;
+            }
+        }
+        // If the last attempt has failed too, the first use reports why.
         psql
     }
 
@@ -110,8 +114,9 @@ impl Login {
     }
 }
 
-/// Adds the overrides that the server accepts from this role to the environment of `psql`. Returns false if the role
-/// cannot log in.
+/// Tests the login, and adds `PGOPTIONS` to the environment of `psql`. These options override the settings of a role or
+/// a database that could disturb a restore, except for the `Group`s that are kept. Only a superuser may override
+/// `Group::Privileged`. Returns false if the role cannot log in.
 fn prepare_login(psql: &mut Psql) -> bool {
     const KEPT_BY_SUPERUSER: &[Group] = &[Group::LoginBlock, Group::Output];
     const KEPT_BY_OTHERS: &[Group] = &[Group::LoginBlock, Group::Output, Group::Privileged];

@@ -1,5 +1,9 @@
 //! Checks that agents, a server or a node belong to the cluster that the command line selects.
+//!
+//! `--cluster NAME` means the *context* (the agent addresses) that `pgctl context set` has saved under that name, or
+//! else the cluster that has that name.
 
+use crate::context::unknown_cluster;
 use crate::failure::Failure;
 use crate::session::Session;
 use proto::control::Cluster;
@@ -19,37 +23,45 @@ pub enum Expectation {
 impl Expectation {
     /// Fails unless the agents of `session` belong to the expected cluster.
     pub async fn check(&self, session: &Session) -> Result<(), Failure> {
-        let agents = session.endpoints().join(",");
-        match (self, session.identify().await) {
-            (Expectation::Name { name, .. }, Ok(found)) if found.name == *name => Ok(()),
-            (Expectation::Name { name, .. }, Ok(found)) => Err(crate::context::unknown_cluster(
-                name,
-                &format!("the agents at {agents} belong to cluster \"{}\"", found.name),
-            )),
-            (
-                Expectation::Name {
-                    name,
-                    has_endpoint: false,
-                },
-                Err(failure),
-            ) => Err(crate::context::unknown_cluster(name, &failure.message())),
-            (_, Err(failure)) => Err(failure),
-            (Expectation::Context { name, agents: saved }, Ok(found)) => {
-                let is_same = match saved.identify().await {
-                    Ok(saved) => saved.cluster_id == found.cluster_id,
-                    Err(_) => found.name == *name,
-                };
-                is_same.then_some(()).ok_or_else(|| {
-                    Failure::usage(format!(
-                        "cannot tell which cluster is meant: \"{name}\" is saved with the agents at {}, but --endpoint \
-                         or PGCTL_ENDPOINT names those of cluster \"{}\" at {agents}; omit one of them",
-                        saved.endpoints().join(","),
-                        found.name
-                    ))
-                })
-            }
+        match self {
+            Expectation::Name { name, has_endpoint } => match session.identify().await {
+                Ok(found) => check_name(name, &found, session),
+                Err(failure) if *has_endpoint => Err(failure),
+                Err(failure) => Err(unknown_cluster(name, &failure.message())),
+            },
+            Expectation::Context { name, agents } => check_same_cluster(name, agents, session).await,
         }
     }
+}
+
+/// Fails unless `found`, which the agents of `session` have reported, has this name.
+fn check_name(name: &str, found: &Cluster, session: &Session) -> Result<(), Failure> {
+    if found.name == name {
+        return Ok(());
+    }
+    let agents = session.endpoints().join(",");
+    let detail = format!("the agents at {agents} belong to cluster \"{}\"", found.name);
+    Err(unknown_cluster(name, &detail))
+}
+
+/// Fails unless the `given` agents belong to the same cluster as those that are `saved` under `name`.
+async fn check_same_cluster(name: &str, saved: &Session, given: &Session) -> Result<(), Failure> {
+    let found = given.identify().await?;
+    let is_same = match saved.identify().await {
+        Ok(expected) => expected.cluster_id == found.cluster_id,
+        // Without a response from the saved agents, only the names can be compared.
+        Err(_) => found.name == name,
+    };
+    if is_same {
+        return Ok(());
+    }
+    let agents = given.endpoints().join(",");
+    Err(Failure::usage(format!(
+        "cannot tell which cluster is meant: \"{name}\" is saved with the agents at {}, but --endpoint \
+         or PGCTL_ENDPOINT names those of cluster \"{}\" at {agents}; omit one of them",
+        saved.endpoints().join(","),
+        found.name
+    )))
 }
 
 /// The cluster that `--cluster` or `--endpoint` selects.

@@ -22,14 +22,20 @@ pub fn answer(datagram: &[u8]) -> Option<&'static [u8]> {
 /// Tries each `host:port`, and describes those that could not be reached. Blocks for up to 3 s per address.
 #[must_use]
 pub fn check(tcp: &[String], udp: &str) -> Vec<String> {
-    let connect = |address| TcpStream::connect_timeout(&address, TIMEOUT).map(drop);
-    let tcp = tcp
-        .iter()
-        .map(|address| (address.as_str(), "TCP", resolve(address).and_then(connect)));
-    let all = tcp.chain([(udp, "UDP", resolve(udp).and_then(probe))]);
-    let failures = all
-        .filter_map(|(address, protocol, result)| Some(format!("{address} ({protocol}): {}", result.err()?)));
-    failures.collect()
+    let mut failures = Vec::new();
+    for address in tcp {
+        if let Err(error) = resolve(address).and_then(connect) {
+            failures.push(format!("{address} (TCP): {error}"));
+        }
+    }
+    if let Err(error) = resolve(udp).and_then(probe) {
+        failures.push(format!("{udp} (UDP): {error}"));
+    }
+    failures
+}
+
+fn connect(address: SocketAddr) -> io::Result<()> {
+    TcpStream::connect_timeout(&address, TIMEOUT).map(drop)
 }
 
 fn resolve(address: &str) -> io::Result<SocketAddr> {

@@ -22,21 +22,14 @@ const OPTIONS: [&str; 7] = ["-m", "--mode", "-w", "-W", "-l", "-s", "-t"];
 /// Returns a hint if `arguments` are meant for `pg_ctl`. The first argument is the program name.
 pub fn pg_ctl_hint(arguments: &[String]) -> Option<String> {
     let words = arguments.get(1..).unwrap_or_default();
-    let data_dir = words
+    let names_data_dir = words
         .iter()
         .any(|word| word.starts_with("-D") || word.starts_with("--pgdata"));
-    let verb = words
-        .iter()
-        .find(|word| !word.starts_with('-'))
-        .filter(|word| VERBS.contains(&word.as_str()))
-        .filter(|verb| {
-            let is_pgctl_command = matches!(verb.as_str(), "restart" | "reload" | "init");
-            !is_pgctl_command || words.iter().any(|word| OPTIONS.contains(&word.as_str()))
-        });
-    if !data_dir && verb.is_none() {
+    let verb = pg_ctl_verb(words);
+    if !names_data_dir && verb.is_none() {
         return None;
     }
-    let advice = match verb.map(String::as_str) {
+    let advice = match verb {
         Some("promote") => {
             "To change the primary, run \"pgctl switchover --to NODE\", or \"pgctl failover --to NODE\" if it is \
              down. To promote a standby cluster, run \"pgctl site promote\". Never promote a node by other means."
@@ -54,6 +47,17 @@ pub fn pg_ctl_hint(arguments: &[String]) -> Option<String> {
     Some(format!(
         "pgctl manages a cluster, and is not PostgreSQL's pg_ctl\n  {advice}"
     ))
+}
+
+/// Returns the command in `words`, if it can only be meant for `pg_ctl`.
+fn pg_ctl_verb(words: &[String]) -> Option<&str> {
+    let verb = words.iter().find(|word| !word.starts_with('-'))?.as_str();
+    let is_for_pg_ctl = match verb {
+        // Both programs have these commands.
+        "restart" | "reload" | "init" => words.iter().any(|word| OPTIONS.contains(&word.as_str())),
+        _ => VERBS.contains(&verb),
+    };
+    is_for_pg_ctl.then_some(verb)
 }
 
 #[cfg(test)]

@@ -14,23 +14,27 @@ pub struct Pattern {
 }
 
 impl Pattern {
-    /// Parses a pattern of `pg_dump --table`.
+    /// Parses a pattern of `pg_dump --table`, by the rules of `psql`. Text in double quotes is literal. Outside them, a
+    /// dot ends the schema, letters become lowercase, and punctuation acts as in a regular expression, except for
+    /// the wildcards `*` and `?`.
     pub fn parse(text: &str) -> Pattern {
-        let (mut schema, mut name, mut has_wildcard, mut is_quoted) = (None, String::new(), false, false);
+        let mut schema = None;
+        let mut name = String::new();
+        let mut has_wildcard = false;
+        let mut is_quoted = false;
         let mut characters = text.chars().peekable();
         while let Some(character) = characters.next() {
             match character {
+                // Within quotes, a doubled quote stands for one.
                 '"' if is_quoted && characters.next_if_eq(&'"').is_some() => name.push('"'),
                 '"' => is_quoted = !is_quoted,
-                _ if is_quoted || character == '$' => name.push_str(&escaped(&character.to_string())),
+                _ if is_quoted => push_literal(&mut name, character),
+                // An identifier can contain a dollar sign.
+                '$' => push_literal(&mut name, character),
                 '.' => schema = Some(std::mem::take(&mut name)),
                 _ => {
                     has_wildcard |= character.is_ascii_punctuation() && character != '_';
-                    match character {
-                        '*' => name.push_str(".*"),
-                        '?' => name.push('.'),
-                        _ => name.push(character.to_ascii_lowercase()),
-                    }
+                    push_unquoted(&mut name, character);
                 }
             }
         }
@@ -68,9 +72,28 @@ impl Pattern {
     }
 }
 
+/// Returns a regular expression that matches only `name`.
 fn escaped(name: &str) -> String {
-    let with_backslash = |it: char| it.is_ascii_punctuation().then_some('\\').into_iter().chain([it]);
-    name.chars().flat_map(with_backslash).collect()
+    let mut expression = String::new();
+    for character in name.chars() {
+        push_literal(&mut expression, character);
+    }
+    expression
+}
+
+fn push_literal(expression: &mut String, character: char) {
+    if character.is_ascii_punctuation() {
+        expression.push('\\');
+    }
+    expression.push(character);
+}
+
+fn push_unquoted(expression: &mut String, character: char) {
+    match character {
+        '*' => expression.push_str(".*"),
+        '?' => expression.push('.'),
+        _ => expression.push(character.to_ascii_lowercase()),
+    }
 }
 
 #[cfg(test)]

@@ -266,60 +266,79 @@ fn has_oid_column(table: &Entry) -> bool {
         .any(|word| word == "oid" || word.ends_with(".lo"))
 }
 
+/// The relations and domains of an archive, by schema and name.
+struct Names<'a>(BTreeMap<(&'a [u8], &'a [u8]), &'a Entry>);
+
+impl<'a> Names<'a> {
+    fn of(toc: &'a Toc) -> Names<'a> {
+        let named = toc
+            .entries
+            .iter()
+            .filter(|entry| entry.is_relation() || entry.kind == "DOMAIN");
+        let keyed = named.map(|entry| ((entry.schema.as_slice(), entry.name.as_slice()), entry));
+        Names(keyed.collect())
+    }
+
+    /// Finds the relation that has the same schema and name as `entry`.
+    fn same_name(&self, entry: &'a Entry) -> Option<&'a Entry> {
+        self.0
+            .get(&(entry.schema.as_slice(), entry.name.as_slice()))
+            .copied()
+    }
+
+    /// Finds the table of an entry whose name is the table's name, a space and the object's name. A table's name may
+    /// contain spaces too, so this tries each space, and prefers a table on which the entry depends.
+    fn name_prefix(&self, entry: &'a Entry) -> Option<&'a Entry> {
+        let spaces = (0..entry.name.len()).filter(|at| entry.name[*at] == b' ');
+        let candidates =
+            spaces.filter_map(|at| self.0.get(&(entry.schema.as_slice(), &entry.name[..at])).copied());
+        candidates.max_by_key(|table| entry.dependencies.contains(&table.id))
+    }
+}
+
 /// Maps each entry to its parts. A partition or an inheritance child is a part of each of its parents.
 fn parts(toc: &Toc) -> BTreeMap<u32, Vec<&Entry>> {
-    let by_schema_and_name: BTreeMap<(&[u8], &[u8]), &Entry> = toc
-        .entries
-        .iter()
-        .filter(|entry| entry.is_relation() || entry.kind == "DOMAIN")
-        .map(|entry| ((entry.schema.as_slice(), entry.name.as_slice()), entry))
-        .collect();
+    let names = Names::of(toc);
     let mut parts: BTreeMap<u32, Vec<&Entry>> = BTreeMap::new();
     for entry in &toc.entries {
-        let by_name = |name: &[u8]| by_schema_and_name.get(&(entry.schema.as_slice(), name)).copied();
-        let mut dependencies = toc.dependencies(entry);
-        // Find the entries of which this entry is a part. How they are identified depends on its kind.
-        let owners: Vec<&Entry> = match entry.kind.as_str() {
-            "TABLE" | "FOREIGN TABLE" => dependencies.filter(|other| inherits(entry, other)).collect(),
-            "TABLE ATTACH" => {
-                // The partition is a part of its parent, and this entry is a part of the partition.
-                let partition = by_name(&entry.name);
-                for parent in dependencies.filter(|other| other.is_table()) {
-                    parts.entry(parent.id).or_default().extend(partition);
-                }
-                partition.into_iter().collect()
+        // This kind of entry has the name of the partition, and depends on its parent.
+        if entry.kind == "TABLE ATTACH" {
+            let partition = names.same_name(entry);
+            for parent in toc.dependencies(entry).filter(|other| other.is_table()) {
+                parts.entry(parent.id).or_default().extend(partition);
             }
-            "TABLE DATA"
-            | "MATERIALIZED VIEW DATA"
-            | "ROW SECURITY"
-            | "SEQUENCE SET"
-            | "SEQUENCE OWNED BY" => by_name(&entry.name).into_iter().collect(),
-            // The name of these entries is the table's name, a space and the object's name. Their dependencies can
-            // include other tables too.
-            "DEFAULT" | "CONSTRAINT" | "CHECK CONSTRAINT" | "FK CONSTRAINT" | "TRIGGER" | "RULE"
-            | "POLICY" => {
-                // A table's name may contain spaces too, so try each space, and prefer a table on which the entry
-                // depends.
-                let spaces = (0..entry.name.len()).filter(|at| entry.name[*at] == b' ');
-                let candidates = spaces.filter_map(|at| by_name(&entry.name[..at]));
-                let owner = candidates.max_by_key(|table| entry.dependencies.contains(&table.id));
-                owner.into_iter().collect()
-            }
-            // These belong to the first relation on which they depend.
-            "INDEX" | "STATISTICS" | "SEQUENCE" | "PUBLICATION TABLE" => dependencies
-                .find(|other| other.is_relation())
-                .into_iter()
-                .collect(),
-            // These belong to the object that they describe, which is their first dependency.
-            "COMMENT" | "ACL" | "SECURITY LABEL" | "STATISTICS DATA" => dependencies.take(1).collect(),
-            // Other kinds, such as schemas, types, functions and views, are not part of another entry.
-            _ => Vec::new(),
-        };
-        for owner in owners {
+        }
+        for owner in owners(toc, &names, entry) {
             parts.entry(owner.id).or_default().push(entry);
         }
     }
     parts
+}
+
+/// Returns the entries of which `entry` is a part. How they are identified depends on its kind.
+fn owners<'a>(toc: &'a Toc, names: &Names<'a>, entry: &'a Entry) -> Vec<&'a Entry> {
+    let mut dependencies = toc.dependencies(entry);
+    match entry.kind.as_str() {
+        "TABLE" | "FOREIGN TABLE" => dependencies.filter(|other| inherits(entry, other)).collect(),
+        "TABLE ATTACH"
+        | "TABLE DATA"
+        | "MATERIALIZED VIEW DATA"
+        | "ROW SECURITY"
+        | "SEQUENCE SET"
+        | "SEQUENCE OWNED BY" => Vec::from_iter(names.same_name(entry)),
+        // The dependencies of these entries can include other tables too.
+        "DEFAULT" | "CONSTRAINT" | "CHECK CONSTRAINT" | "FK CONSTRAINT" | "TRIGGER" | "RULE" | "POLICY" => {
+            Vec::from_iter(names.name_prefix(entry))
+        }
+        // These belong to the first relation on which they depend.
+        "INDEX" | "STATISTICS" | "SEQUENCE" | "PUBLICATION TABLE" => {
+            Vec::from_iter(dependencies.find(|other| other.is_relation()))
+        }
+        // These belong to the object that they describe, which is their first dependency.
+        "COMMENT" | "ACL" | "SECURITY LABEL" | "STATISTICS DATA" => dependencies.take(1).collect(),
+        // Other kinds, such as schemas, types, functions and views, are not part of another entry.
+        _ => Vec::new(),
+    }
 }
 
 /// Returns whether `table` is a child or a partition of `dependency`. A dependency alone is not enough, because a table

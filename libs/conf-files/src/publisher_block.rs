@@ -1,8 +1,11 @@
-//! Keeps a restored copy from connecting to a publisher, where `DROP SUBSCRIPTION` would drop the original's slot.
+//! Keeps a restored copy of a logical replication subscriber from connecting to its publisher. There, `DROP
+//! SUBSCRIPTION` would drop the slot that the original server still uses.
 //!
-//! No parameter does that. But such statements load the WAL receiver's library by its name, so they fail if the first
-//! directory in [`PARAMETER`] has an empty file of that name. A standby needs the library and is read-only, so it
-//! lacks the file. Backups, `pg_basebackup` and `pg_rewind` omit the directory because of its prefix.
+//! No parameter prevents such connections. But they load the WAL receiver's library by its name, so they fail if the
+//! first directory in `dynamic_library_path` has an empty file of that name. That file is the *block*.
+//!
+//! A standby needs the library and is read-only, so it has no block. Backups, `pg_basebackup` and `pg_rewind` omit the
+//! block's directory because its name starts with `pgsql_tmp`.
 
 use crate::copy::{Activity, COPY_FILE, CopySetting, WORKERS};
 use std::collections::BTreeMap;
@@ -10,7 +13,8 @@ use std::io;
 use std::path::Path;
 
 const PARAMETER: &str = "dynamic_library_path";
-/// Relative to the data directory, at whose top `pg_rewind` would not omit it. PostgreSQL's error quotes the name.
+/// The block's directory, relative to the data directory. It is in `base`, because `pg_rewind` would not omit it at the
+/// top level. The name explains the cause, because PostgreSQL's error quotes it.
 pub const DIRECTORY: &str = "base/pgsql_tmp.pgctl-restored-copy-connects-to-no-publisher";
 pub const FILE: &str = "libpqwalreceiver.so";
 
@@ -42,19 +46,28 @@ pub fn create_command() -> String {
 /// # Errors
 /// Fails if the file cannot be written or removed.
 pub fn update_in_recovery(data_dir: &Path, requests_segment: bool) -> io::Result<()> {
+    let file = data_dir.join(DIRECTORY).join(FILE);
+    let may_stream = requests_segment && data_dir.join("standby.signal").exists();
+    let is_copy = data_dir.join(COPY_FILE).exists();
+    let is_blocked = file.exists();
+    if may_stream && is_blocked {
+        os_account::remove_file(&file)?;
+    } else if is_copy && !may_stream && !is_blocked {
+        create_block(data_dir)?;
+    }
+    Ok(())
+}
+
+/// Creates the empty file durably.
+fn create_block(data_dir: &Path) -> io::Result<()> {
     let directory = data_dir.join(DIRECTORY);
     let file = directory.join(FILE);
-    let may_stream = requests_segment && data_dir.join("standby.signal").exists();
-    match (data_dir.join(COPY_FILE).exists() && !may_stream, file.exists()) {
-        (true, false) => {
-            os_account::create_dir_all(&directory)?;
-            os_account::write(&file, "")?;
-            let mut created = file.ancestors().take(3);
-            created.try_for_each(|path| os_account::open(path)?.sync_all())
-        }
-        (false, true) if may_stream => os_account::remove_file(&file),
-        _ => Ok(()),
+    os_account::create_dir_all(&directory)?;
+    os_account::write(&file, "")?;
+    for path in [file, directory, data_dir.join("base")] {
+        os_account::open(path)?.sync_all()?;
     }
+    Ok(())
 }
 
 /// Returns whether a primary with these parameters is a copy whose subscriptions are still turned off.
@@ -73,19 +86,27 @@ pub fn may_be_overridden(data_dir: &Path) -> io::Result<bool> {
     const PG_DB_ROLE_SETTING: u32 = 2964;
     const PG_SUBSCRIPTION: u32 = 6100;
     let global = data_dir.join("global");
-    // A magic number and a count precede the pairs of an OID and a file number.
     let map = os_account::read(global.join("pg_filenode.map"))?;
-    let read = |oid: u32| {
-        let mut pairs = map.as_chunks::<4>().0.chunks_exact(2).skip(1);
-        let pair = pairs
-            .find(|pair| pair[0] == oid.to_ne_bytes())
-            .ok_or(io::ErrorKind::InvalidData)?;
-        os_account::read(global.join(u32::from_ne_bytes(pair[1]).to_string()))
+    let read_catalog = |oid: u32| {
+        let number = file_number(&map, oid).ok_or(io::ErrorKind::InvalidData)?;
+        os_account::read(global.join(number.to_string()))
     };
-    Ok(!read(PG_SUBSCRIPTION)?.is_empty()
-        && read(PG_DB_ROLE_SETTING)?
-            .windows(PARAMETER.len())
-            .any(|it| it == PARAMETER.as_bytes()))
+    if read_catalog(PG_SUBSCRIPTION)?.is_empty() {
+        return Ok(false);
+    }
+    let settings = read_catalog(PG_DB_ROLE_SETTING)?;
+    Ok(settings
+        .windows(PARAMETER.len())
+        .any(|it| it == PARAMETER.as_bytes()))
+}
+
+/// Looks up a catalog in the content of `pg_filenode.map`, which consists of pairs of 32-bit words. The first pair is a
+/// magic number and a count. Each other pair is an OID and its file number.
+fn file_number(map: &[u8], oid: u32) -> Option<u32> {
+    let (words, _) = map.as_chunks::<4>();
+    let mut mappings = words.chunks_exact(2).skip(1);
+    let mapping = mappings.find(|pair| u32::from_ne_bytes(pair[0]) == oid)?;
+    Some(u32::from_ne_bytes(mapping[1]))
 }
 
 #[cfg(test)]

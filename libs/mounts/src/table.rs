@@ -17,6 +17,7 @@ pub(crate) fn escape(path: &Path) -> String {
     ESCAPES.iter().rev().fold(path.display().to_string(), encode)
 }
 
+/// One line of `/proc/self/mountinfo`.
 struct Mount {
     id: u64,
     parent: u64,
@@ -83,11 +84,7 @@ impl MountTable {
         let directories: Vec<&Path> = path.ancestors().collect();
         for directory in directories.into_iter().rev() {
             let mut stack: Vec<&Mount> = self.0.iter().filter(|it| it.mount_point == directory).collect();
-            // The parent of the first mount is outside this process's root directory, and is not listed.
-            while let Some(index) = stack.iter().position(|mount| match current {
-                Some(current) => mount.parent == current.id,
-                None => stack.iter().all(|it| it.id != mount.parent || it.id == mount.id),
-            }) {
+            while let Some(index) = next_in_stack(&stack, current) {
                 let mount = stack.swap_remove(index);
                 if !current.is_some_and(|parent| mount.repeats(parent)) {
                     volume = Volume {
@@ -100,6 +97,16 @@ impl MountTable {
         }
         volume
     }
+}
+
+/// Returns the index of the mount that is directly on top of `current`. `stack` has the mounts of one mount point.
+fn next_in_stack(stack: &[&Mount], current: Option<&Mount>) -> Option<usize> {
+    if let Some(current) = current {
+        return stack.iter().position(|mount| mount.parent == current.id);
+    }
+    // The parent of the first mount is outside this process's root directory, and is not listed.
+    let has_listed_parent = |mount: &Mount| stack.iter().any(|it| it.id == mount.parent && it.id != mount.id);
+    stack.iter().position(|mount| !has_listed_parent(mount))
 }
 
 #[cfg(test)]

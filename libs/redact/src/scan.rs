@@ -131,28 +131,16 @@ pub(super) fn command(name: &str, input: &str) -> usize {
     let mut password_options: Vec<&str> = Vec::new();
     for piece in input[..first_text_secret].split_inclusive(char::is_whitespace) {
         let word = piece.trim().trim_matches(['"', '\'']);
-        let program = word.rsplit('/').next().unwrap_or(word);
-        // An option's value follows an equals sign, or is the word after the option.
-        let (flag, value) = word.split_once('=').unwrap_or((previous, word));
-        // The word itself contains a secret: `user:password`, a webhook URL, or an option with its value attached.
-        let is_login = matches!(flag, "-u" | "--user") && value.contains(':');
-        let is_webhook = word.contains("://hooks.") || (word.contains("://") && word.contains("webhook"));
-        let has_attached_password = password_options
-            .iter()
-            .any(|option| word != *option && word.starts_with(*option));
-        if is_login || is_webhook || has_attached_password {
+        if contains_secret(word, previous, &password_options) {
             return at;
         }
         at += piece.len();
-        // `at` now points to the next word. That word is a secret if the current one is:
-        // * an option or header that is named like a secret and has no value yet (`--token`, `Authorization:`);
-        // * a password option of an earlier program (`sshpass -p`);
-        // * `echo` or `printf`, if the setting is named like a secret or the command has a pipeline.
-        let is_label = (word.starts_with('-') && !word.starts_with("--no-")) || word.ends_with(':');
-        if (is_label && !word.contains(['=', '/']) && is_secret_name(word))
-            || password_options.contains(&word)
-            || (matches!(program, "echo" | "printf") && (is_secret_name(name) || input.contains(" | ")))
-        {
+        let program = word.rsplit('/').next().unwrap_or(word);
+        // The arguments of these programs can be a secret that is printed for the server or piped to another program.
+        let prints_secret =
+            matches!(program, "echo" | "printf") && (is_secret_name(name) || input.contains(" | "));
+        // In each of these cases, the next word is a secret.
+        if is_secret_label(word) || password_options.contains(&word) || prints_secret {
             return at;
         }
         let program_options = PASSWORD_OPTIONS
@@ -164,38 +152,63 @@ pub(super) fn command(name: &str, input: &str) -> usize {
     first_text_secret
 }
 
+/// Returns whether a word of a command is `user:password`, a webhook URL, or one of `password_options` with its value
+/// attached. `previous` is the word before it.
+fn contains_secret(word: &str, previous: &str, password_options: &[&str]) -> bool {
+    // An option's value follows an equals sign, or is the word after the option.
+    let (flag, value) = word.split_once('=').unwrap_or((previous, word));
+    let is_login = matches!(flag, "-u" | "--user") && value.contains(':');
+    let is_webhook = word.contains("://hooks.") || (word.contains("://") && word.contains("webhook"));
+    let has_attached_password = password_options
+        .iter()
+        .any(|option| word != *option && word.starts_with(*option));
+    is_login || is_webhook || has_attached_password
+}
+
+/// Returns whether `word` is an option or a header that is named like a secret and has no value yet, such as `--token`
+/// or `Authorization:`.
+fn is_secret_label(word: &str) -> bool {
+    let is_option = word.starts_with('-') && !word.starts_with("--no-");
+    let is_header = word.ends_with(':');
+    (is_option || is_header) && !word.contains(['=', '/']) && is_secret_name(word)
+}
+
 /// Finds the values of secret options, and the passwords in URIs, in arbitrary text.
 pub(super) fn text(input: &str) -> Spans {
-    // Read one name at a time. `rest` is the text after it, and `found` is a range within `rest`.
+    // Read one name at a time. `at` is the offset of the text after it.
     let (mut spans, mut at) = (Spans::new(), 0);
     while let Some(skipped) = input[at..].find(is_name_char) {
         let start = at + skipped;
         let after_name = input[start..].trim_start_matches(is_name_char);
         at = input.len() - after_name.len();
         let name = &input[start..at];
-        let in_query = input[..start].ends_with(['?', '&']);
-        let found = if after_name.starts_with("://") {
-            web_credentials(name, after_name).or_else(|| uri_password(after_name))
-        } else if is_secret_name(name) || (in_query && matches!(name, "key" | "auth")) {
-            // `pg_hba.conf` also accepts quotes around a whole option, as in `"name=value"`. Everything after the
-            // equals sign is then hidden.
-            let is_whole_option_quoted = input[..start].ends_with('"')
-                && after_name.starts_with('=')
-                && placeholder_len(&after_name[1..]).is_none();
-            if is_whole_option_quoted {
-                Some(1..after_name.len())
-            } else {
-                assigned_value(after_name)
-            }
-        } else {
-            None
-        };
+        let found = secret_after(&input[..start], name, after_name);
         if let Some(span) = found.filter(|span| !span.is_empty()) {
             spans.push(at + span.start..at + span.end);
             at += span.end;
         }
     }
     spans
+}
+
+/// Finds the secret that `name` introduces, as a range within `after`. `before` and `after` surround the name.
+fn secret_after(before: &str, name: &str, after: &str) -> Option<Range<usize>> {
+    if after.starts_with("://") {
+        return web_credentials(name, after).or_else(|| uri_password(after));
+    }
+    let is_secret_query_parameter = before.ends_with(['?', '&']) && matches!(name, "key" | "auth");
+    if !is_secret_name(name) && !is_secret_query_parameter {
+        return None;
+    }
+    // `pg_hba.conf` also accepts quotes around a whole option, as in `"name=value"`. Everything after the equals sign
+    // is then hidden.
+    let is_whole_option_quoted =
+        before.ends_with('"') && after.starts_with('=') && placeholder_len(&after[1..]).is_none();
+    if is_whole_option_quoted {
+        Some(1..after.len())
+    } else {
+        assigned_value(after)
+    }
 }
 
 /// Finds all that precedes the host of an HTTP URL, because services such as Sentry put a token where the user name

@@ -42,8 +42,8 @@ const ISOLATION: [(&str, &str); 12] = [
     ("hot_standby", "off"),
 ];
 
-/// Returns the settings of every copy, and those of a temporary server. The latter make it unnecessary to leave out
-/// libraries.
+/// Returns the settings that turn off subscriptions and archiving, followed by `ISOLATION`. Without background workers,
+/// no preloaded library can run a job, so none needs to be removed.
 #[must_use]
 pub fn isolation() -> Vec<(&'static str, String)> {
     let of_copy = pg_conf_files::copy_settings(&BTreeMap::new()).into_iter();
@@ -70,11 +70,9 @@ const RESTORE_FILE: &str = "pgctl.conf";
 /// Returns the text of `postgresql.conf`. The last line for a parameter wins.
 fn configuration(purpose: Purpose, production: &BTreeMap<String, String>, own: &[(&str, &str)]) -> String {
     // Both WAL sizes must be at least two segments, as production's minimum is. A segment has at most 1 GB.
-    let megabytes = |text: &String| {
-        pg_formats::parse_integer(text).or_else(|| Some(units::Unit::Bytes.parse(text).ok()? >> 20))
-    };
-    let minimum: u64 = production.get("min_wal_size").and_then(megabytes).unwrap_or(0);
-    let [minimum, maximum] = [80, 1024].map(|default| minimum.clamp(default, 2048).to_string());
+    let production_minimum = min_wal_megabytes(production).unwrap_or(0);
+    let minimum = production_minimum.clamp(80, 2048).to_string();
+    let maximum = production_minimum.clamp(1024, 2048).to_string();
     let is_listed = |name: &str| name.contains('.') || INHERITED.split(' ').any(|it| it == name);
     let production = production
         .iter()
@@ -96,6 +94,12 @@ fn configuration(purpose: Purpose, production: &BTreeMap<String, String>, own: &
     }
     let line = |(name, value): &(&str, &str)| format!("{name} = {}\n", pg_quote::setting(value));
     settings.iter().chain(own).map(line).collect()
+}
+
+/// Reads `min_wal_size`, which is a number of megabytes or a size with a unit.
+fn min_wal_megabytes(settings: &BTreeMap<String, String>) -> Option<u64> {
+    let text = settings.get("min_wal_size")?;
+    pg_formats::parse_integer(text).or_else(|| Some(units::Unit::Bytes.parse(text).ok()? >> 20))
 }
 
 impl TempServer {
@@ -122,11 +126,13 @@ impl TempServer {
             fixed.push((name, MOST_ORIGINS));
         }
         let own = [&fixed, own].concat();
+        self.replace_files(&configuration(purpose, production, &own))
+    }
+
+    /// Writes `postgresql.conf`, and resets the other configuration files.
+    fn replace_files(&self, main_file: &str) -> Result<(), TempServerError> {
         for (name, text) in [
-            (
-                "postgresql.conf",
-                configuration(purpose, production, &own).as_str(),
-            ),
+            ("postgresql.conf", main_file),
             ("postgresql.auto.conf", ""),
             (RESTORE_FILE, ""),
             // Only the server's account can reach the socket.

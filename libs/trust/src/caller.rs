@@ -103,7 +103,7 @@ impl Caller {
 
     /// Extracts the identity from a verified certificate. Returns `None` if it contains none.
     pub(crate) fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Caller> {
-        let not_before_ms = crate::not_before::unix_ms(certificate);
+        let not_before_ms = crate::not_before::not_before_ms(certificate);
         let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
         let mut names = certificate.valid_dns_names();
         let issue_time = |name: &str| {

@@ -242,22 +242,33 @@ impl LoadedCredentials {
             if *principal == Principal::Agent {
                 return Err(malformed(MalformedFile::UserCredentialForAgent));
             }
-            let client = client_config(
-                &roots(&credential.authorities)?,
-                vec![credential.certificate],
-                credential.key,
-            )?;
-            return Ok(LoadedCredentials {
-                file_stamps,
-                server_ca_pem: Arc::default(),
-                client,
-                server: None,
-                roots: roots(&credential.authorities)?,
-                secrets: Vec::new(),
-            });
+            return LoadedCredentials::from_user_credential(file_stamps, credential);
         }
-        // The file holds cluster secrets. Trust the CA of each, and issue this process a certificate from the first.
         let secrets = Secret::parse_file(&text).map_err(malformed)?;
+        LoadedCredentials::from_secrets(file_stamps, secrets, principal)
+    }
+
+    fn from_user_credential(
+        file_stamps: Vec<FileStamp>,
+        credential: UserCredential,
+    ) -> Result<LoadedCredentials, TrustError> {
+        let roots = roots(&credential.authorities)?;
+        Ok(LoadedCredentials {
+            file_stamps,
+            server_ca_pem: Arc::default(),
+            client: client_config(&roots, vec![credential.certificate], credential.key)?,
+            server: None,
+            roots,
+            secrets: Vec::new(),
+        })
+    }
+
+    /// Trusts the CA of each secret, and issues this process a certificate from the first. `secrets` is not empty.
+    fn from_secrets(
+        file_stamps: Vec<FileStamp>,
+        secrets: Vec<Secret>,
+        principal: &Principal,
+    ) -> Result<LoadedCredentials, TrustError> {
         let authorities = secrets
             .iter()
             .map(ClusterCa::for_agents)
@@ -267,12 +278,10 @@ impl LoadedCredentials {
             .map(|authority| authority.certificate().der().clone())
             .collect();
         let roots = roots(&trusted)?;
-        let (names, is_server) = match principal {
-            Principal::Agent => (vec![Caller::AGENT.to_owned()], true),
-            Principal::Admin(name) => (
-                Caller::certificate_names(&as_label(name), Role::Admin, None),
-                false,
-            ),
+        let is_server = *principal == Principal::Agent;
+        let names = match principal {
+            Principal::Agent => vec![Caller::AGENT.to_owned()],
+            Principal::Admin(name) => Caller::certificate_names(&as_label(name), Role::Admin, None),
         };
         // `None` means that the certificate has no expiry, so it does not depend on correct clocks.
         let leaf = authorities[0].issue(&names, is_server, None)?;
@@ -290,9 +299,7 @@ impl LoadedCredentials {
             secrets,
         })
     }
-}
 
-impl LoadedCredentials {
     fn from_pki(file_stamps: Vec<FileStamp>, files: &PkiFiles) -> Result<LoadedCredentials, TrustError> {
         let roots = roots(&certificates(&files.ca)?)?;
         let chain = certificates(&files.certificate)?;

@@ -24,18 +24,19 @@ pub fn check_validity(pem: &[u8], now_ms: u64) -> Result<(), OutsideValidity> {
     let Ok(certificate) = CertificateDer::from_pem_slice(pem) else {
         return Ok(());
     };
-    let timestamp = |ms: u64| Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok();
-    let not_after = validity(&certificate).and_then(|(_, end)| time_ms(end));
-    if let Some(end) = not_after.filter(|end| *end < now_ms).and_then(timestamp) {
+    if let Some(end) = not_after_ms(&certificate)
+        && end < now_ms
+        && let Some(end) = timestamp(end)
+    {
         return Err(OutsideValidity::Expired(end));
     }
-    match unix_ms(&certificate)
-        .filter(|start| *start > now_ms)
-        .and_then(timestamp)
+    if let Some(start) = not_before_ms(&certificate)
+        && start > now_ms
+        && let Some(start) = timestamp(start)
     {
-        Some(start) => Err(OutsideValidity::NotYetValid(start)),
-        None => Ok(()),
+        return Err(OutsideValidity::NotYetValid(start));
     }
+    Ok(())
 }
 
 /// Returns the end of validity of the first certificate in `pem`, if it should have been renewed by `now_ms`: less than a
@@ -44,23 +45,36 @@ pub fn check_validity(pem: &[u8], now_ms: u64) -> Result<(), OutsideValidity> {
 pub fn imminent_expiration(pem: &[u8], now_ms: u64) -> Option<Timestamp> {
     const TWO_WEEKS_MS: u64 = 14 * 86_400_000;
     let certificate = CertificateDer::from_pem_slice(pem).ok()?;
-    let end = time_ms(validity(&certificate)?.1)?;
-    let lifetime = end.checked_sub(unix_ms(&certificate)?)?;
-    let is_imminent = end.checked_sub(now_ms)? < TWO_WEEKS_MS.min(lifetime / 10);
-    Timestamp::from_millisecond(i64::try_from(end).ok()?)
-        .ok()
-        .filter(|_| is_imminent)
+    let end = not_after_ms(&certificate)?;
+    let lifetime = end.checked_sub(not_before_ms(&certificate)?)?;
+    let remaining = end.checked_sub(now_ms)?;
+    if remaining < TWO_WEEKS_MS.min(lifetime / 10) {
+        timestamp(end)
+    } else {
+        None
+    }
 }
 
 /// Returns whether `now_ms` is known to be within the validity period.
 pub(crate) fn is_valid_at(certificate: &[u8], now_ms: u64) -> bool {
-    let period = validity(certificate).and_then(|(start, end)| Some(time_ms(start)?..=time_ms(end)?));
-    period.is_some_and(|period| period.contains(&now_ms))
+    not_before_ms(certificate).is_some_and(|start| start <= now_ms)
+        && not_after_ms(certificate).is_some_and(|end| now_ms <= end)
 }
 
 /// The start of the validity period, in milliseconds since 1970.
-pub(crate) fn unix_ms(certificate: &[u8]) -> Option<u64> {
-    time_ms(validity(certificate)?.0)
+pub(crate) fn not_before_ms(certificate: &[u8]) -> Option<u64> {
+    let (not_before, _) = validity(certificate)?;
+    time_ms(not_before)
+}
+
+/// The end of the validity period, in milliseconds since 1970.
+fn not_after_ms(certificate: &[u8]) -> Option<u64> {
+    let (_, not_after) = validity(certificate)?;
+    time_ms(not_after)
+}
+
+fn timestamp(ms: u64) -> Option<Timestamp> {
+    Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok()
 }
 
 /// Returns the elements `notBefore` and `notAfter`.
@@ -118,8 +132,8 @@ mod tests {
             let certificate = params
                 .self_signed(&key)
                 .expect("the certificate should be created");
-            assert_eq!(unix_ms(certificate.der()), expected);
+            assert_eq!(not_before_ms(certificate.der()), expected);
         }
-        assert_eq!(unix_ms(&[0x30, 0x82, 1]), None);
+        assert_eq!(not_before_ms(&[0x30, 0x82, 1]), None);
     }
 }

@@ -1,7 +1,7 @@
 //! Optional TLS with a certificate that the operator supplies. Clients are not authenticated.
 
 use crate::TrustError;
-use crate::pem::{certificates, private_key, stamp};
+use crate::pem::{FileStamp, certificates, private_key, stamp};
 use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::crypto::ring::default_provider;
@@ -18,10 +18,19 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Accepts TLS and plaintext connections on the same port.
 pub struct OptionalTlsAcceptor {
-    /// The paths of the certificate and its key.
-    files: [PathBuf; 2],
-    /// The modification times and sizes of `files` when they were read, and the configuration built from them.
-    loaded: RwLock<(Vec<crate::pem::FileStamp>, Arc<ServerConfig>)>,
+    files: CertificateFiles,
+    loaded: RwLock<Loaded>,
+}
+
+struct CertificateFiles {
+    certificate: PathBuf,
+    key: PathBuf,
+}
+
+/// The configuration that was built from the files, and their modification times and sizes at that time.
+struct Loaded {
+    stamps: [FileStamp; 2],
+    config: Arc<ServerConfig>,
 }
 
 /// An accepted connection.
@@ -36,9 +45,12 @@ impl OptionalTlsAcceptor {
     /// # Errors
     /// One of the files is unreadable or invalid.
     pub fn open(certificate: &Path, key: &Path) -> Result<OptionalTlsAcceptor, TrustError> {
-        let files = [certificate.to_owned(), key.to_owned()];
+        let files = CertificateFiles {
+            certificate: certificate.to_owned(),
+            key: key.to_owned(),
+        };
         Ok(OptionalTlsAcceptor {
-            loaded: RwLock::new(read(&files)?),
+            loaded: RwLock::new(files.load()?),
             files,
         })
     }
@@ -49,11 +61,11 @@ impl OptionalTlsAcceptor {
     /// # Errors
     /// As [`OptionalTlsAcceptor::open`].
     pub fn refresh(&self) -> Result<bool, TrustError> {
-        let stamps: Vec<_> = self.files.iter().map(|file| stamp(file)).collect();
-        if stamps == self.loaded.read().0 {
+        let stamps = self.files.stamps();
+        if stamps == self.loaded.read().stamps {
             return Ok(false);
         }
-        let loaded = read(&self.files)?;
+        let loaded = self.files.load()?;
         *self.loaded.write() = loaded;
         Ok(true)
     }
@@ -63,7 +75,7 @@ impl OptionalTlsAcceptor {
     /// # Errors
     /// The connection broke or timed out.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<AcceptedStream> {
-        let config = Arc::clone(&self.loaded.read().1);
+        let config = Arc::clone(&self.loaded.read().config);
         let negotiated = async {
             let mut first = [0];
             stream.peek(&mut first).await?;
@@ -79,14 +91,21 @@ impl OptionalTlsAcceptor {
     }
 }
 
-fn read(
-    [certificate, key]: &[PathBuf; 2],
-) -> Result<(Vec<crate::pem::FileStamp>, Arc<ServerConfig>), TrustError> {
-    // Record the files' modification times and sizes before reading, so that a concurrent change causes another reload.
-    let stamps = vec![stamp(certificate), stamp(key)];
-    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions()?
-        .with_no_client_auth()
-        .with_single_cert(certificates(certificate)?, private_key(key)?)?;
-    Ok((stamps, Arc::new(config)))
+impl CertificateFiles {
+    fn stamps(&self) -> [FileStamp; 2] {
+        [stamp(&self.certificate), stamp(&self.key)]
+    }
+
+    fn load(&self) -> Result<Loaded, TrustError> {
+        // Take the stamps before reading, so that a concurrent change causes another reload.
+        let stamps = self.stamps();
+        let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_single_cert(certificates(&self.certificate)?, private_key(&self.key)?)?;
+        Ok(Loaded {
+            stamps,
+            config: Arc::new(config),
+        })
+    }
 }

@@ -101,7 +101,7 @@ impl Checker {
         Ok(checker)
     }
 
-    /// Returns the schema of `extension`, after installing it if that is allowed. Returns `None` if it is not installed.
+    /// Returns the schema of `extension`, after installing it if allowed. Returns `None` if it is not installed.
     async fn schema_of(&self, extension: &str) -> Result<Option<String>, CompareError> {
         let available = format!("SELECT FROM pg_available_extensions WHERE name = '{extension}'");
         if matches!(self.extensions, Extensions::Install) && !self.session.query(&available).await?.is_empty()

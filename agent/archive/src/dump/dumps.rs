@@ -60,7 +60,9 @@ impl DumpSelection {
             DumpSelection::Everything => (catalog.ordinary_names().await?, true),
             DumpSelection::Only { databases, globals } => (databases.clone(), *globals),
         };
-        databases.extend(globals.then(String::new));
+        if globals {
+            databases.push(String::new());
+        }
         Ok(databases)
     }
 }
@@ -175,6 +177,15 @@ async fn dump_all(
         sender,
     };
     let databases = options.selection.databases(&run.catalog).await?;
+    dump_each(&run, &databases, finished_dumps).await
+}
+
+/// Dumps `databases` in order. After a failure, it continues only if the other databases can still succeed.
+async fn dump_each(
+    run: &Run<'_>,
+    databases: &[String],
+    finished_dumps: &mut Vec<DumpEntry>,
+) -> Result<(), DumpError> {
     let mut failures = Vec::new();
     for (number, database) in databases.iter().enumerate() {
         match Box::pin(run.dump(number, database)).await {
@@ -188,11 +199,13 @@ async fn dump_all(
                 });
             }
             Err(error) => {
-                let continues = error.concerns_one_database() && !options.is_retry;
+                let continues = error.concerns_one_database() && !run.options.is_retry;
                 failures.push((label(database).to_owned(), error));
                 if !continues {
                     let rest = Vec::from_iter(databases[number + 1..].iter().map(|it| label(it)));
-                    failures.extend((!rest.is_empty()).then(|| (rest.join(", "), DumpError::Skipped)));
+                    if !rest.is_empty() {
+                        failures.push((rest.join(", "), DumpError::Skipped));
+                    }
                     break;
                 }
             }
@@ -204,8 +217,13 @@ async fn dump_all(
     }
 }
 
+/// As in the stored [`Dump`], an empty database name stands for the global objects: roles and tablespaces.
+fn is_globals(database: &str) -> bool {
+    database.is_empty()
+}
+
 fn label(database: &str) -> &str {
-    if database.is_empty() { "globals" } else { database }
+    if is_globals(database) { "globals" } else { database }
 }
 
 /// What the dumps of one request share.
@@ -241,7 +259,7 @@ impl Run<'_> {
         };
         let jobs = self.options.jobs;
         // The global objects cannot be dumped in parallel.
-        if jobs > 1 && !database.is_empty() {
+        if jobs > 1 && !is_globals(database) {
             dump_in_parallel(
                 archive,
                 catalog,
@@ -274,7 +292,7 @@ impl Run<'_> {
             server_version: self.server_version,
             begun_ms: now_ms(),
             keep_until_ms: self.options.keep_until_ms,
-            lc_monetary: match database.is_empty() {
+            lc_monetary: match is_globals(database) {
                 true => None,
                 false => self.catalog.lc_monetary(database).await?,
             },
@@ -295,7 +313,7 @@ async fn dump_one(
     metadata: Dump,
     progress: impl Fn(u64),
 ) -> Result<Dump, DumpError> {
-    let mut command = if metadata.database.is_empty() {
+    let mut command = if is_globals(&metadata.database) {
         globals_command(archive, catalog).await?
     } else {
         let mut command = pg_dump_command(archive, catalog, &metadata.database).await?;

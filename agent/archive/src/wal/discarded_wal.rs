@@ -136,21 +136,38 @@ fn rename_durably(path: &Path, name: &str) -> std::io::Result<()> {
     std::fs::File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 
+/// The discards since the agent started that cluster events have reported.
+#[derive(Default)]
+struct Reported {
+    count: u64,
+    /// The time of the last event.
+    at: Option<Instant>,
+}
+
+impl Reported {
+    /// Returns how many of `total` discards are new, if an event for them is due. That is at most once per
+    /// `EVENT_INTERVAL`.
+    fn due(&self, total: u64) -> Option<u64> {
+        let is_due = total > self.count && self.at.is_none_or(|at| at.elapsed() >= EVENT_INTERVAL);
+        is_due.then(|| total - self.count)
+    }
+}
+
 /// Reports and records discarded WAL, until the archive is dropped.
 pub(crate) async fn run(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
-    let mut reported_count = 0;
-    let mut reported_at: Option<Instant> = None;
+    let mut reported = Reported::default();
     loop {
         let Some(archive) = archive.upgrade() else { return };
         let discarded_count = archive.pusher.counters().discarded;
         match archive.pusher.discard_list().names() {
             Ok(names) => {
-                // Report new discards as a cluster event, at most once per `EVENT_INTERVAL`.
-                if discarded_count > reported_count
-                    && reported_at.is_none_or(|at| at.elapsed() >= EVENT_INTERVAL)
-                    && report_discards(&archive, &consensus, discarded_count - reported_count, &names).await
+                if let Some(count) = reported.due(discarded_count)
+                    && report_discards(&archive, &consensus, count, &names).await
                 {
-                    (reported_count, reported_at) = (discarded_count, Some(Instant::now()));
+                    reported = Reported {
+                        count: discarded_count,
+                        at: Some(Instant::now()),
+                    };
                 }
                 if !names.is_empty()
                     && let Err(error) = record_in_repositories(&archive, &consensus, names).await

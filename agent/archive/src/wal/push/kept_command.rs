@@ -73,18 +73,6 @@ impl Pusher {
         if Sent::read(&self.config.state_dir).contains(name) {
             return Some(false);
         }
-
-        /// Returns whether this node was the primary of `timeline`, or `None` if the cluster does not know that timeline yet.
-        fn was_primary_of(timeline: TimelineId, view: &ArchiveView) -> Option<bool> {
-            if timeline > view.timeline {
-                return None;
-            }
-            let owners = &view.timeline_owners;
-            let owner = owners.iter().rfind(|(reserved, _)| *reserved <= timeline);
-            // The first primary is also responsible for the WAL from before the cluster existed.
-            let (_, is_this_node) = owner.or(owners.first())?;
-            Some(*is_this_node)
-        }
         match name {
             WalName::Segment(segment) => self.is_own_segment(segment, &view),
             WalName::Label(segment, _) => was_primary_of(segment.timeline, &view),
@@ -117,4 +105,16 @@ impl Pusher {
         }
         self.counters.lock().command_error = error;
     }
+}
+
+/// Returns whether this node was the primary of `timeline`, or `None` if the cluster does not know that timeline yet.
+fn was_primary_of(timeline: TimelineId, view: &ArchiveView) -> Option<bool> {
+    if timeline > view.timeline {
+        return None;
+    }
+    let owners = &view.timeline_owners;
+    let owner = owners.iter().rfind(|(reserved, _)| *reserved <= timeline);
+    // The first primary is also responsible for the WAL from before the cluster existed.
+    let (_, is_this_node) = owner.or(owners.first())?;
+    Some(*is_this_node)
 }
