@@ -101,12 +101,14 @@ impl UpgradeExecutor<'_> {
 
     /// Proposes entering `phase`, based on the cluster state that this step began with.
     pub(super) async fn advance_to(&self, phase: UpgradePhase) -> Result<(), UpgradeError> {
-        Ok(self.advance_from_turn(self.state.clients.sequence, phase).await?)
+        Ok(self
+            .advance_from_sequence(self.state.clients.sequence, phase)
+            .await?)
     }
 
     /// Proposes entering `phase`. `admission_sequence` is the sequence number of the client admission state (accepting
     /// or rejecting) that the caller has seen.
-    pub(super) async fn advance_from_turn(
+    pub(super) async fn advance_from_sequence(
         &self,
         admission_sequence: u64,
         phase: UpgradePhase,
@@ -216,8 +218,7 @@ impl UpgradeExecutor<'_> {
         Ok(())
     }
 
-    /// Reports the progress of the initial copy. Once every table is copied, runs `ANALYZE` and advances to
-    /// `Following`.
+    /// Reports the progress of the initial copy. Calls `complete_copy` once every table is copied.
     async fn check_copy_progress(
         &self,
         old: &Primary,
@@ -254,9 +255,19 @@ impl UpgradeExecutor<'_> {
             self.set_status(&status).await;
             return Ok(());
         }
-        // Every table is copied. Restore the `NOT VALID` constraints and gather statistics.
+        self.complete_copy(old, new, databases).await
+    }
+
+    /// Once every table is copied: restores the `NOT VALID` constraints, gathers statistics, and advances to
+    /// `Following`.
+    async fn complete_copy(
+        &self,
+        old: &Primary,
+        new: &Primary,
+        databases: &[Database],
+    ) -> Result<(), UpgradeError> {
         for database in databases {
-            // Anchor the subscription first. `follow` handles any gap.
+            // First give the subscription its anchor slot (see `replication::continuity`). `follow` handles any gap.
             let (from, to) = (old, new);
             ReplicationLink { from, to, database }.maintain().await?;
             let session = new.open(&database.name).await?;
@@ -356,18 +367,7 @@ impl UpgradeExecutor<'_> {
         if request != Some(UpgradeRequest::Finish)
             && let Some(gap) = self.find_reverse_gap(&new, &old, &databases).await?
         {
-            let health = UpgradeHealth {
-                lag_bytes: None,
-                error: Some(gap.to_string()),
-                can_roll_back: Some(false),
-            };
-            self.record_health(health).await;
-            let error = UpgradeError::RollbackImpossible(gap);
-            if request.is_some() {
-                self.drop_request(&error.to_string()).await;
-                return Ok(());
-            }
-            return Err(error);
+            return self.report_reverse_gap(gap, request).await;
         }
         match request {
             Some(UpgradeRequest::Rollback) => self.roll_back().await,
@@ -384,6 +384,27 @@ impl UpgradeExecutor<'_> {
                 self.report_health((&new, &old), replication, Flow::Reverse).await
             }
         }
+    }
+
+    /// Records that `gap` makes a rollback impossible. Drops the operator's `request` if there is one, and otherwise
+    /// fails the step.
+    async fn report_reverse_gap(
+        &self,
+        gap: Gap,
+        request: Option<UpgradeRequest>,
+    ) -> Result<(), UpgradeError> {
+        let health = UpgradeHealth {
+            lag_bytes: None,
+            error: Some(gap.to_string()),
+            can_roll_back: Some(false),
+        };
+        self.record_health(health).await;
+        let error = UpgradeError::RollbackImpossible(gap);
+        if request.is_none() {
+            return Err(error);
+        }
+        self.drop_request(&error.to_string()).await;
+        Ok(())
     }
 
     /// Maintains reverse replication. Returns what makes a rollback impossible: a link has a gap, or the new cluster

@@ -22,7 +22,8 @@ use super::plan::method::Method;
 use super::plan::rehearsal::Rehearsal;
 use super::primary::{fetch_new_cluster, query_without_timeout};
 use agent_core::cluster::{TransferMode, UPGRADE_OPTIONS_LEVEL, UpgradePhase, UpgradeRequest};
-use agent_core::view::{PgObservation, Server};
+use agent_core::ids::NodeId;
+use agent_core::view::{ClusterView, PgObservation, Server};
 use agent_ports::wall_time::stamp;
 use agent_postgres::{ConversionProgress, Successor};
 use pg_formats::{ControlFile, ControlState};
@@ -48,14 +49,28 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Whether a running or stopped standby has WAL beyond the start of `primary`'s last checkpoint record.
 fn has_checkpoint_of(standby: &PgObservation, primary: &ControlFile) -> bool {
     // A running standby reports its position. For any other, the minimum recovery point in its control file is used.
-    let timeline_and_lsn = match (&standby.server, standby.control) {
+    let (timeline, lsn) = match (&standby.server, standby.control) {
         (Server::Standby(running), _) => (running.position.timeline, running.position.lsn),
         (_, Some(control)) => (control.min_recovery_timeline, control.min_recovery),
         (_, None) => return false,
     };
-    standby.diverged.is_none()
-        && timeline_and_lsn.0 == primary.timeline
-        && timeline_and_lsn.1 > primary.checkpoint
+    standby.diverged.is_none() && timeline == primary.timeline && lsn > primary.checkpoint
+}
+
+/// Whether the reports show that the server of `primary` has shut down cleanly, and that another node has the
+/// checkpoint that its control file names.
+fn shutdown_is_replicated(view: &ClusterView, primary: NodeId) -> bool {
+    let servers = || {
+        view.reports
+            .values()
+            .filter_map(|(_, report)| Some((report.node, report.pg.as_ref()?)))
+    };
+    let primary_server = servers().find(|(node, _)| *node == primary);
+    let Some(control) = primary_server.and_then(|(_, pg)| pg.control) else {
+        return false;
+    };
+    control.state == ControlState::ShutDown
+        && servers().any(|(node, pg)| node != primary && has_checkpoint_of(pg, &control))
 }
 
 impl UpgradeExecutor<'_> {
@@ -172,24 +187,7 @@ impl UpgradeExecutor<'_> {
     async fn standby_has_shutdown_checkpoint(&self) -> bool {
         let me = self.upgrades.consensus.node_id();
         let replicated = async {
-            loop {
-                // Poll the agents' reports until the local control file shows a clean shutdown, and another node has
-                // the checkpoint that it names.
-                let view = (self.upgrades.reports)();
-                let servers = || {
-                    view.reports
-                        .values()
-                        .filter_map(|(_, report)| Some((report.node, report.pg.as_ref()?)))
-                };
-                let local_control = servers()
-                    .find(|(node, _)| *node == me)
-                    .and_then(|(_, pg)| pg.control);
-                if let Some(local_control) =
-                    local_control.filter(|local_control| local_control.state == ControlState::ShutDown)
-                    && servers().any(|(node, pg)| node != me && has_checkpoint_of(pg, &local_control))
-                {
-                    return;
-                }
+            while !shutdown_is_replicated(&(self.upgrades.reports)(), me) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
@@ -199,26 +197,7 @@ impl UpgradeExecutor<'_> {
     /// Runs `pg_upgrade`, and reverts to the old version if it fails. Writes are unavailable until then.
     pub(super) async fn convert(&self) -> Result<(), UpgradeError> {
         let successor = self.successor().await?;
-        // Run `pg_upgrade`, unless an earlier attempt has completed it. `Swap` moves the files out of the old data
-        // directory, so a standby must first have all of the WAL.
-        let result = match successor.progress() {
-            ConversionProgress::Converted => Ok(()),
-            ConversionProgress::Initialized
-                if successor.transfer == TransferMode::Swap
-                    && !self.standby_has_shutdown_checkpoint().await =>
-            {
-                Err(UpgradeError::LastWalNotReplicated)
-            }
-            ConversionProgress::Initialized => self
-                .server
-                .pg_upgrade()
-                .convert(&successor)
-                .await
-                .map_err(UpgradeError::Postgres),
-            ConversionProgress::NotStarted | ConversionProgress::Installed => {
-                Err(UpgradeError::ConversionInterrupted)
-            }
-        };
+        let result = self.run_pg_upgrade(&successor).await;
         // On success, the new cluster takes over. Otherwise, discard its directory and build it again.
         let Err(why) = result else {
             return self.advance_to(UpgradePhase::Switched).await;
@@ -233,6 +212,23 @@ impl UpgradeExecutor<'_> {
         .await;
         self.server.pg_upgrade().clear_successor(&successor).await?;
         self.advance_to(UpgradePhase::Building).await
+    }
+
+    /// Runs `pg_upgrade`, unless an earlier attempt has completed it.
+    async fn run_pg_upgrade(&self, successor: &Successor) -> Result<(), UpgradeError> {
+        match successor.progress() {
+            ConversionProgress::Converted => return Ok(()),
+            ConversionProgress::Initialized => {}
+            ConversionProgress::NotStarted | ConversionProgress::Installed => {
+                return Err(UpgradeError::ConversionInterrupted);
+            }
+        }
+        // `Swap` moves the files out of the old data directory, so a standby must first have all of the WAL.
+        if successor.transfer == TransferMode::Swap && !self.standby_has_shutdown_checkpoint().await {
+            return Err(UpgradeError::LastWalNotReplicated);
+        }
+        let converted = self.server.pg_upgrade().convert(successor).await;
+        converted.map_err(UpgradeError::Postgres)
     }
 
     /// Hands the converted data directory to the new agent, and finishes the conversion once the new server accepts
@@ -266,25 +262,37 @@ impl UpgradeExecutor<'_> {
         {
             self.record_pause(stamp().0.saturating_sub(since.0), "").await;
         }
-        // If the new primary is on this node, update its extensions and statistics.
-        let port = self.upgrades.file.socket(self.upgrade).map(|(_, port)| port);
-        if let Some(port) =
-            port.filter(|_| primary.name == self.state.name_of(self.upgrades.consensus.node_id()))
-        {
-            let new = self.server.pg_upgrade().server_on_port(port);
-            let failures = extension_updates::update(Endpoint::Local(&new), UpdateMode::Commit).await?;
-            let analyzed = self.server.pg_upgrade().analyze_successor(&successor, &new).await;
-            analyzed.map_err(UpgradeError::StatisticsIncomplete)?;
-            analyze_parents(Endpoint::Local(&new)).await?;
-            self.set_status(&describe(&failures.iter().collect::<Vec<_>>()))
-                .await;
-        } else {
-            let note =
-                "the new cluster changed its primary: run ALTER EXTENSION ... UPDATE and ANALYZE there";
-            self.set_status(note).await;
-        }
+        self.update_extensions_and_statistics(&successor, &primary.name)
+            .await?;
         agent_ports::durable::replace(&successor.state_dir.join(DONE_FILE), b"")?;
         Ok(true)
+    }
+
+    /// Updates the new cluster's extensions and statistics if its primary, the node `primary_name`, is this node.
+    /// Otherwise leaves that to the operator.
+    async fn update_extensions_and_statistics(
+        &self,
+        successor: &Successor,
+        primary_name: &str,
+    ) -> Result<(), UpgradeError> {
+        let is_local = primary_name == self.state.name_of(self.upgrades.consensus.node_id());
+        let port = match self.upgrades.file.socket(self.upgrade) {
+            Some((_, port)) if is_local => port,
+            _ => {
+                let note =
+                    "the new cluster changed its primary: run ALTER EXTENSION ... UPDATE and ANALYZE there";
+                self.set_status(note).await;
+                return Ok(());
+            }
+        };
+        let new = self.server.pg_upgrade().server_on_port(port);
+        let failures = extension_updates::update(Endpoint::Local(&new), UpdateMode::Commit).await?;
+        let analyzed = self.server.pg_upgrade().analyze_successor(successor, &new).await;
+        analyzed.map_err(UpgradeError::StatisticsIncomplete)?;
+        analyze_parents(Endpoint::Local(&new)).await?;
+        self.set_status(&describe(&failures.iter().collect::<Vec<_>>()))
+            .await;
+        Ok(())
     }
 }
 

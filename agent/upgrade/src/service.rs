@@ -130,6 +130,48 @@ impl UpgradeService {
         Ok(())
     }
 
+    /// Runs the checks for `request`, and returns the options that follow from them.
+    async fn plan_options(
+        &self,
+        state: &ClusterState,
+        request: &wire::StartRequest,
+    ) -> Result<UpgradeOptions, Status> {
+        // Run the checks only if an upgrade can start. Otherwise the state machine rejects the request or, if it is a
+        // retry, repeats its first answer.
+        if state.upgrade.is_some() || state.may_start(ProcedureKind::Upgrade).is_err() {
+            return Ok(UpgradeOptions::default());
+        }
+        let plan_request = wire::PlanRequest {
+            to: request.to,
+            bin_dir: request.bin_dir.clone(),
+            pg_upgrade: request.pg_upgrade.clone(),
+            copies_files: request.copies_files,
+            rehearse: false,
+            directories_only: false,
+        };
+        let plan = self.preflight(state, plan_request).await?;
+        if state.level < UPGRADE_OPTIONS_LEVEL {
+            return Ok(UpgradeOptions::default());
+        }
+        Ok(UpgradeOptions {
+            replaces: request.replace,
+            backs_up: plan.has_repository,
+            parameters: plan.parameters.into_iter().collect(),
+            initdb: plan.initdb_options,
+            preview_role: Some(request.preview_role.clone()).filter(|role| !role.is_empty()),
+        })
+    }
+
+    /// Records the differences between the clusters that the operator accepts, if they have changed.
+    async fn record_accepted(&self, state: &ClusterState, accepted: BTreeSet<String>) -> Result<(), Status> {
+        let Some(upgrade) = state.upgrade.as_ref().filter(|it| it.accepted != accepted) else {
+            return Ok(());
+        };
+        require_upgrade_options_level(state, "--accept")?;
+        let updated = self.upgrades.update(&upgrade.id, UpgradeUpdate::Accept(accepted));
+        updated.await.map_err(propose_error_status)
+    }
+
     fn status(&self) -> wire::Status {
         let state = self.upgrades.consensus.state();
         wire::Status {
@@ -204,61 +246,29 @@ impl UpgradeRpc for UpgradeService {
 
     /// Validates the request, runs the checks, records the upgrade and returns its status.
     async fn start(&self, request: Request<wire::StartRequest>) -> Result<Response<wire::Status>, Status> {
-        let wire::StartRequest {
-            request,
-            to,
-            bin_dir,
-            port_offset,
-            pg_upgrade,
-            copies_files,
-            replace,
-            preview_role,
-            ..
-        } = request.into_inner();
-        let transfer = parse_transfer(&pg_upgrade, to, &self.upgrades.consensus.state())?;
-        let request = request_id(request)?;
+        let start = request.into_inner();
+        let transfer = parse_transfer(&start.pg_upgrade, start.to, &self.upgrades.consensus.state())?;
+        let request = request_id(start.request.clone())?;
         self.require_upgrade_level()?;
         let state = self.upgrades.consensus.state();
-        require_short_name(&state, to, replace)?;
-        let port_offset = parse_port_offset(&state, port_offset)?;
-        if replace {
+        require_short_name(&state, start.to, start.replace)?;
+        let port_offset = parse_port_offset(&state, start.port_offset)?;
+        if start.replace {
             require_upgrade_options_level(&state, "--replace")?;
         }
-        let preview_role = Some(preview_role).filter(|role| !role.is_empty());
-        if let Some(role) = &preview_role {
-            self.check_preview_role(&state, role, transfer).await?;
+        if !start.preview_role.is_empty() {
+            self.check_preview_role(&state, &start.preview_role, transfer)
+                .await?;
         }
-        let mut options = UpgradeOptions::default();
-        // Run the checks only if an upgrade can start. Otherwise the state machine rejects the request or, if it is a
-        // retry, repeats its first answer.
-        if state.upgrade.is_none() && state.may_start(ProcedureKind::Upgrade).is_ok() {
-            let plan = wire::PlanRequest {
-                to,
-                bin_dir: bin_dir.clone(),
-                pg_upgrade,
-                copies_files,
-                rehearse: false,
-                directories_only: false,
-            };
-            let plan = self.preflight(&state, plan).await?;
-            if state.level >= UPGRADE_OPTIONS_LEVEL {
-                options = UpgradeOptions {
-                    replaces: replace,
-                    backs_up: plan.has_repository,
-                    parameters: plan.parameters.into_iter().collect(),
-                    initdb: plan.initdb_options,
-                    preview_role,
-                };
-            }
-        }
+        let options = self.plan_options(&state, &start).await?;
         // Record the upgrade, with a random password for its database role. The request's ID becomes the upgrade's ID.
         let begin_command = UpgradeCommand::Begin {
-            to,
-            bin_dir: Some(bin_dir).filter(|dir| !dir.is_empty()),
+            to: start.to,
+            bin_dir: Some(start.bin_dir).filter(|dir| !dir.is_empty()),
             port_offset,
             password: format!("{:032x}", rand::random::<u128>()).into(),
             transfer,
-            copies_files: copies_files && transfer.is_none(),
+            copies_files: start.copies_files && transfer.is_none(),
             options,
         };
         self.propose(request.clone(), begin_command).await?;
@@ -316,58 +326,52 @@ impl UpgradeRpc for UpgradeService {
             return Err(refuse(Code::InvalidArgument, "bad-order", message, ""));
         };
         let state = self.upgrades.consensus.state();
-        // Validate the operator's consent: to the data loss of a rollback after `pg_upgrade`, and to differences.
-        let rollback_loses_data = state
-            .upgrade
-            .as_ref()
-            .is_some_and(|upgrade| upgrade.transfer.is_some());
-        if order == UpgradeRequest::Rollback && rollback_loses_data && !accept_data_loss {
-            return Err(refuse(
-                Code::FailedPrecondition,
-                "loses-data",
-                "rollback would lose all writes since the cutover: there is no reverse replication after pg_upgrade".to_owned(),
-                "To return to the old version anyway, run `pgctl upgrade rollback --accept-data-loss`.",
-            ));
+        if order == UpgradeRequest::Rollback && !accept_data_loss {
+            require_lossless_rollback(&state)?;
         }
-        if accept.len() > MAX_ACCEPTED || accept.iter().any(|name| name.is_empty() || name.len() > 300) {
-            let message = format!("--accept takes up to {MAX_ACCEPTED} names of 1 to 300 bytes");
-            return Err(refuse(
-                Code::InvalidArgument,
-                "bad-order",
-                message,
-                "End a name with * to accept several.",
-            ));
-        }
-        let accept: BTreeSet<String> = accept.into_iter().collect();
-        // Record the differences between the clusters that the operator accepts, unless this request is a retry.
-        // `state.requests` has the IDs of the requests that were already applied.
-        let is_retry = state
-            .requests
-            .iter()
-            .any(|(known_request, _)| *known_request == request);
-        if let Some(upgrade) = state
-            .upgrade
-            .as_ref()
-            .filter(|it| it.accepted != accept && !is_retry)
-        {
-            require_upgrade_options_level(&state, "--accept")?;
-            let updated = self
-                .upgrades
-                .update(&upgrade.id, UpgradeUpdate::Accept(accept))
-                .await;
-            updated.map_err(propose_error_status)?;
+        let accepted = parse_accepted(accept)?;
+        if !is_applied(&state, &request) {
+            self.record_accepted(&state, accepted).await?;
         }
         self.propose(request.clone(), UpgradeCommand::Request { action: order })
             .await?;
-        self.wait_until_applied(|state| {
-            state
-                .requests
-                .iter()
-                .any(|(known_request, _)| *known_request == request)
-        })
-        .await;
+        self.wait_until_applied(|state| is_applied(state, &request)).await;
         Ok(Response::new(self.status()))
     }
+}
+
+/// Whether the request with this ID was already applied.
+fn is_applied(state: &ClusterState, request: &RequestId) -> bool {
+    state.requests.iter().any(|(applied, _)| applied == request)
+}
+
+/// Fails if a rollback would lose data, which it does after `pg_upgrade`.
+#[allow(clippy::result_large_err, reason = "the RPC's own type")]
+fn require_lossless_rollback(state: &ClusterState) -> Result<(), Status> {
+    if state.upgrade.as_ref().is_none_or(|it| it.transfer.is_none()) {
+        return Ok(());
+    }
+    Err(refuse(
+        Code::FailedPrecondition,
+        "loses-data",
+        "rollback would lose all writes since the cutover: there is no reverse replication after pg_upgrade",
+        "To return to the old version anyway, run `pgctl upgrade rollback --accept-data-loss`.",
+    ))
+}
+
+/// Validates the names in `--accept`: the differences between the clusters that the operator accepts.
+#[allow(clippy::result_large_err, reason = "the RPC's own type")]
+fn parse_accepted(names: Vec<String>) -> Result<BTreeSet<String>, Status> {
+    if names.len() > MAX_ACCEPTED || names.iter().any(|name| name.is_empty() || name.len() > 300) {
+        let message = format!("--accept takes up to {MAX_ACCEPTED} names of 1 to 300 bytes");
+        return Err(refuse(
+            Code::InvalidArgument,
+            "bad-order",
+            message,
+            "End a name with * to accept several.",
+        ));
+    }
+    Ok(names.into_iter().collect())
 }
 
 /// Fails if the new cluster's name would be too long.

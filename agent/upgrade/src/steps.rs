@@ -82,10 +82,9 @@ impl Executor for Upgrades {
                 result = executor.execute(step) => result,
                 () = executor.abort_is_overdue(), if precedes_cutover(step) => Ok(SOON),
             };
-            if let (Err(error), true) = (
-                &result,
-                precedes_cutover(step) || step == UpgradeStep::Switched(None),
-            ) {
+            if let Err(error) = &result
+                && affects_health(step)
+            {
                 executor.record_failed_step(error).await;
             }
             let result = result.map_err(|error| error.to_step_error(may_block_clients(step)));
@@ -113,6 +112,11 @@ fn precedes_cutover(step: UpgradeStep) -> bool {
         step,
         UpgradeStep::Build | UpgradeStep::Copy | UpgradeStep::Hold | UpgradeStep::Follow
     )
+}
+
+/// The steps whose failure leaves the recorded replication lag outdated.
+fn affects_health(step: UpgradeStep) -> bool {
+    precedes_cutover(step) || step == UpgradeStep::Switched(None)
 }
 
 impl UpgradeExecutor<'_> {
@@ -146,24 +150,29 @@ impl UpgradeExecutor<'_> {
                     self.mark_finished(Vec::new()).await?;
                 }
             }
-            UpgradeStep::HandOver if self.activate_new_cluster().await? => {
-                // A finish without a backup takes effect at once, without `mark_finished`.
-                if self.upgrade.phase == UpgradePhase::Finished
-                    && let Err(why) = self.record_succession().await
-                {
-                    tracing::warn!(
-                        why = why.to_string(),
-                        "scheduled retention may not expire the old version's backups"
-                    );
-                }
-                return Ok(Then::Done);
-            }
-            UpgradeStep::HandOver => return Ok(Then::RepeatAfter(Duration::from_millis(200))),
+            UpgradeStep::HandOver => return self.hand_over().await,
         }
         Ok(match step {
             UpgradeStep::Hold | UpgradeStep::Follow | UpgradeStep::Switched(None) => OCCASIONALLY,
             UpgradeStep::Ready { cutover: false } => Then::RepeatAfter(Duration::from_secs(30)),
             _ => SOON,
         })
+    }
+
+    /// Hands the data directory that `pg_upgrade` has converted to the new cluster, and returns when to check again.
+    async fn hand_over(&self) -> Result<Then, UpgradeError> {
+        if !self.activate_new_cluster().await? {
+            return Ok(Then::RepeatAfter(Duration::from_millis(200)));
+        }
+        // A finish without a backup takes effect at once, without `mark_finished`.
+        if self.upgrade.phase == UpgradePhase::Finished
+            && let Err(why) = self.record_succession().await
+        {
+            tracing::warn!(
+                why = why.to_string(),
+                "scheduled retention may not expire the old version's backups"
+            );
+        }
+        Ok(Then::Done)
     }
 }

@@ -83,20 +83,8 @@ pub(crate) async fn prepare(
 impl PreparedCutover {
     /// Appends notes for the operator to `remarks`, and joins them into the status message for a completed switch.
     pub fn remarks(&self, mut remarks: Vec<String>) -> String {
-        // Lists either the consumers whose slots already existed on the target, or all the others.
-        let consumers = |is_reused: bool| {
-            let consumers = self.pairs.iter().flat_map(|pair| {
-                let database = &pair.database.name;
-                let matching = pair
-                    .consumers
-                    .iter()
-                    .filter(move |consumer| (consumer.origin == SlotOrigin::Reused) == is_reused);
-                matching
-                    .map(move |consumer| format!("{} of {database} at {}", consumer.slot, consumer.start_lsn))
-            });
-            consumers.collect::<Vec<_>>().join(", ")
-        };
-        let (recreated, reused) = (consumers(false), consumers(true));
+        let recreated = self.list_consumers(&[SlotOrigin::Created, SlotOrigin::Recreated]);
+        let reused = self.list_consumers(&[SlotOrigin::Reused]);
         let unsynchronized = self.without_slot.iter().map(HostPort::to_string);
         let unsynchronized = unsynchronized.collect::<Vec<_>>().join(", ");
         if !recreated.is_empty() {
@@ -115,6 +103,21 @@ impl PreparedCutover {
             ));
         }
         remarks.join("; ")
+    }
+
+    /// Lists the consumers whose slot has one of `origins`, each with its database and start position.
+    fn list_consumers(&self, origins: &[SlotOrigin]) -> String {
+        let mut entries = Vec::new();
+        for pair in &self.pairs {
+            let database = &pair.database.name;
+            for consumer in pair.consumers.iter().filter(|it| origins.contains(&it.origin)) {
+                entries.push(format!(
+                    "{} of {database} at {}",
+                    consumer.slot, consumer.start_lsn
+                ));
+            }
+        }
+        entries.join(", ")
     }
 }
 

@@ -43,6 +43,42 @@ impl DeclaredTable {
             is_received: row.get("is_received")?,
         })
     }
+
+    /// Returns the `FROM` clause that selects the user's rows.
+    fn selection(&self) -> String {
+        format!("{} {}", self.name, self.condition)
+    }
+
+    /// Returns why the table cannot be copied, or `None` if it can. The text continues the table's name.
+    async fn find_obstacle(
+        &self,
+        from: &Session,
+        to: &Session,
+        direction: Direction,
+    ) -> Result<Option<String>, UpgradeError> {
+        if columns(to, &self.name).await?.is_empty() {
+            return Ok(Some(
+                "has rows, but the other version has no such table".to_owned(),
+            ));
+        }
+        if has_more_rows(from, &self.selection(), MAX_ROWS).await? {
+            let consequence = match direction {
+                Direction::Cutover => "it keeps only those of the initial file copy, if any",
+                Direction::Rollback => "it loses its changes since the cutover",
+            };
+            return Ok(Some(format!("has more than {MAX_ROWS} rows: {consequence}")));
+        }
+        if direction == Direction::Rollback && self.was_skipped_at_cutover(to).await? {
+            let obstacle = "was not synchronized at the cutover, so it loses its changes since then";
+            return Ok(Some(obstacle.to_owned()));
+        }
+        Ok(None)
+    }
+
+    /// For a rollback: whether the new cluster never received the rows, or the `old` one has too many to copy.
+    async fn was_skipped_at_cutover(&self, old: &Session) -> Result<bool, UpgradeError> {
+        Ok(!self.is_received || has_more_rows(old, &self.selection(), MAX_ROWS).await?)
+    }
 }
 
 /// A table that is copied.
@@ -71,7 +107,7 @@ pub(crate) struct ExtensionRows {
     by_extension: BTreeMap<String, ExtensionTables>,
     /// The rows and values that are not copied.
     pub losses: Vec<Difference>,
-    /// The selections that cannot be copied but were empty, each with the loss that a row would be.
+    /// The selections (`FROM` clauses) that cannot be copied but were empty, each with the loss that a row would be.
     empty_selections: Vec<(String, Difference)>,
 }
 
@@ -85,28 +121,13 @@ impl ExtensionRows {
         let mut rows = ExtensionRows::default();
         let declared = query_without_timeout(from, &config_tables_query()).await?;
         for table in declared.read(DeclaredTable::from_row)? {
-            let (extension, name, condition) = (&table.extension, &table.name, &table.condition);
-            let selection = format!("{name} {condition}");
-            let is_rollback = direction == Direction::Rollback;
-            let obstacle = if columns(to, name).await?.is_empty() {
-                "has rows, but the other version has no such table".to_owned()
-            } else if has_more_rows(from, &selection, MAX_ROWS).await? {
-                match direction {
-                    Direction::Cutover => format!(
-                        "has more than {MAX_ROWS} rows: it keeps only those of the initial file copy, if any"
-                    ),
-                    Direction::Rollback => {
-                        format!("has more than {MAX_ROWS} rows: it loses its changes since the cutover")
-                    }
+            match table.find_obstacle(from, to, direction).await? {
+                None => rows.add_table(from, to, &table).await?,
+                Some(obstacle) => {
+                    let loss = Difference::new(format!("extension-table:{}", table.name), obstacle);
+                    rows.omit(from, table.selection(), loss).await?;
                 }
-            } else if is_rollback && (!table.is_received || has_more_rows(to, &selection, MAX_ROWS).await?) {
-                "was not synchronized at the cutover, so it loses its changes since then".to_owned()
-            } else {
-                rows.add_table(from, to, extension, name, condition).await?;
-                continue;
-            };
-            let loss = Difference::new(format!("extension-table:{name}"), obstacle);
-            rows.omit(from, selection, loss).await?;
+            }
         }
         rows.copy_first(from, to).await?;
         Ok(rows)
@@ -117,10 +138,9 @@ impl ExtensionRows {
         &mut self,
         from: &Session,
         to: &Session,
-        extension: &str,
-        name: &str,
-        condition: &str,
+        table: &DeclaredTable,
     ) -> Result<(), UpgradeError> {
+        let (name, condition) = (table.name.as_str(), table.condition.as_str());
         let target_columns = columns(to, name).await?;
         let mut common = Vec::new();
         for column in columns(from, name).await? {
@@ -135,7 +155,7 @@ impl ExtensionRows {
                 self.omit(from, values, loss).await?;
             }
         }
-        let tables = self.by_extension.entry(extension.to_owned()).or_default();
+        let tables = self.by_extension.entry(table.extension.clone()).or_default();
         tables.is_referenced |= is_referenced(to, name).await?;
         tables.tables.push(Table {
             name: name.to_owned(),

@@ -29,12 +29,13 @@ pub(super) mod sequences;
 use super::error::UpgradeError;
 use super::executor::UpgradeExecutor;
 use super::new_cluster::forwarding::route_subscriptions;
-use super::primary::{connect, fetch_new_cluster};
+use super::primary::{Primary, connect, fetch_new_cluster};
 use super::replication::continuity::lost_commits_since;
 use super::service::set_new_cluster_admission;
 use agent_core::cluster::{MemberKind, Upgrade, UpgradePhase};
 use agent_ports::trace::Traced;
 use cutover_database::PreparedCutover;
+use pause::ClientPause;
 use reconcile::{Direction, GateSnapshot, UpgradeGate};
 use std::time::{Duration, Instant};
 use tonic::transport::Channel;
@@ -68,6 +69,17 @@ impl Preparation {
             new_agent,
         })
     }
+
+    /// While clients are paused: replicates the remaining changes, and compares the clusters again.
+    async fn finish_replication(&self, gate: &UpgradeGate<'_>) -> Result<(), UpgradeError> {
+        let pairs = &self.prepared.pairs;
+        cutover_database::finish_replication(pairs, gate.pass_while_paused(&self.snapshot, pairs)).await
+    }
+
+    /// Returns the status message for a completed switch.
+    fn remarks(&self) -> String {
+        self.prepared.remarks(self.snapshot.remarks.clone())
+    }
 }
 
 impl UpgradeExecutor<'_> {
@@ -89,11 +101,7 @@ impl UpgradeExecutor<'_> {
             Ok(()) => self.prepare_cutover(&gate).await,
             Err(why) => Err(why),
         };
-        let Preparation {
-            snapshot,
-            prepared,
-            new_agent,
-        } = match preparation {
+        let preparation = match preparation {
             Ok(preparation) => preparation,
             Err(why) => {
                 self.drop_request(&format!("could not start the cutover: {why}"))
@@ -102,57 +110,12 @@ impl UpgradeExecutor<'_> {
             }
         };
         // Step 2: pause the poolers, and reject clients.
-        let Some((paused_at, jobs)) = self
-            .begin_switch_or_clean_up(&prepared, UpgradePhase::CuttingOver)
-            .await?
-        else {
+        let pause = self.begin_switch_or_clean_up(&preparation.prepared, UpgradePhase::CuttingOver);
+        let Some(pause) = pause.await? else {
             return Ok(());
         };
-        // Step 3: wait until the old server has no clients (`admits_clients` is then `Some(false)`), replicate the
-        // rest, and record the outcome.
-        let attempt = self.wait_for_phase(UpgradePhase::CuttingOver).await?;
-        let finish_switch = async {
-            let rejected = async {
-                while self.server.clients().admits_clients() != Some(false) {
-                    tokio::time::sleep(POLL).await;
-                }
-            };
-            rejected.step("reject clients").await;
-            tracing::info!(after = %HumanDuration(paused_at.elapsed()), "all client sessions have ended");
-            agent_ports::failpoint::reach("cutover-clients-closed");
-            cutover_database::finish_replication(
-                &prepared.pairs,
-                gate.pass_while_paused(&snapshot, &prepared.pairs),
-            )
-            .await?;
-            jobs.correct_ports(self).await
-        };
-        self.record_outcome(
-            paused_at,
-            attempt,
-            finish_switch,
-            UpgradePhase::Switched,
-            UpgradePhase::Following,
-        )
-        .await?;
-        // Step 4: if the switch was recorded, let the new cluster accept clients. Otherwise clean up the attempt.
-        let state = self.upgrades.consensus.state();
-        if let Some(upgrade) = state
-            .upgrade
-            .as_ref()
-            .filter(|it| it.phase == UpgradePhase::Switched)
-        {
-            agent_ports::failpoint::reach("cutover-recorded");
-            set_new_cluster_admission(&new_agent, &new, upgrade.new_cluster_admission())
-                .step("admit clients")
-                .await?;
-            self.release_poolers(upgrade);
-            self.report_pause(paused_at, &prepared.remarks(snapshot.remarks))
-                .await;
-        } else {
-            cutover_database::drop_new_consumer_slots(&prepared.pairs).await;
-        }
-        Ok(())
+        self.attempt_cutover(&gate, &preparation, &pause).await?;
+        self.conclude_cutover(&new, &preparation, pause.began).await
     }
 
     /// Switches clients back to the old cluster, like a cutover in reverse.
@@ -169,11 +132,7 @@ impl UpgradeExecutor<'_> {
         };
         // Step 1: compare and prepare, while clients are still served.
         let preparation = self.prepare_rollback(&gate, new_agent).await;
-        let Preparation {
-            snapshot,
-            prepared,
-            new_agent,
-        } = match preparation {
+        let preparation = match preparation {
             Ok(preparation) => preparation,
             Err(why) => {
                 self.drop_request(&format!("could not start the rollback: {why}"))
@@ -182,60 +141,12 @@ impl UpgradeExecutor<'_> {
             }
         };
         // Step 2: pause the poolers, and record that clients must be rejected.
-        let Some((paused_at, jobs)) = self
-            .begin_switch_or_clean_up(&prepared, UpgradePhase::RollingBack)
-            .await?
-        else {
+        let pause = self.begin_switch_or_clean_up(&preparation.prepared, UpgradePhase::RollingBack);
+        let Some(pause) = pause.await? else {
             return Ok(());
         };
-        // Step 3: make the new cluster reject clients, replicate the rest, and record the outcome.
-        let attempt = self.wait_for_phase(UpgradePhase::RollingBack).await?;
-        let admission = self
-            .upgrades
-            .consensus
-            .state()
-            .upgrade
-            .as_ref()
-            .map(Upgrade::new_cluster_admission);
-        let finish_switch = async {
-            let admission = admission.ok_or(UpgradeError::Ended)?;
-            set_new_cluster_admission(&new_agent, &new, admission)
-                .step("reject clients")
-                .await?;
-            cutover_database::finish_replication(
-                &prepared.pairs,
-                gate.pass_while_paused(&snapshot, &prepared.pairs),
-            )
-            .await?;
-            jobs.correct_ports(self).await
-        };
-        self.record_outcome(
-            paused_at,
-            attempt,
-            finish_switch,
-            UpgradePhase::Following,
-            UpgradePhase::Switched,
-        )
-        .await?;
-        // Step 4: if the rollback was recorded, wait until the old server accepts clients, and replicate to the new
-        // cluster again. Otherwise clean up the attempt.
-        if self.current_phase() == Some(UpgradePhase::Following) {
-            let admitted = async {
-                while self.server.clients().admits_clients() != Some(true)
-                    && paused_at.elapsed() < self.upgrades.pause_limit.get()
-                {
-                    tokio::time::sleep(POLL).await;
-                }
-            };
-            admitted.step("admit clients").await;
-            self.report_pause(paused_at, &prepared.remarks(snapshot.remarks))
-                .await;
-            agent_ports::failpoint::reach("rollback-recorded");
-            cutover_database::reverse_replication(&old, &new, &databases).await?;
-        } else {
-            cutover_database::drop_new_consumer_slots(&prepared.pairs).await;
-        }
-        Ok(())
+        self.attempt_rollback(&gate, &preparation, &pause).await?;
+        self.conclude_rollback(&gate, &preparation, pause.began).await
     }
 
     /// Step 1 of a cutover.
@@ -265,6 +176,53 @@ impl UpgradeExecutor<'_> {
         Preparation::complete(gate, snapshot, new_agent).await
     }
 
+    /// Step 3 of a cutover: waits until the old server has no clients, replicates the rest, and records the outcome.
+    async fn attempt_cutover(
+        &self,
+        gate: &UpgradeGate<'_>,
+        preparation: &Preparation,
+        pause: &ClientPause<'_>,
+    ) -> Result<(), UpgradeError> {
+        let attempt = self.wait_for_phase(UpgradePhase::CuttingOver).await?;
+        let finish_switch = async {
+            self.wait_until_clients_rejected().step("reject clients").await;
+            tracing::info!(after = %HumanDuration(pause.began.elapsed()), "all client sessions have ended");
+            agent_ports::failpoint::reach("cutover-clients-closed");
+            preparation.finish_replication(gate).await?;
+            pause.jobs.correct_ports(self).await
+        };
+        self.record_outcome(
+            pause.began,
+            attempt,
+            finish_switch,
+            UpgradePhase::Switched,
+            UpgradePhase::Following,
+        )
+        .await
+    }
+
+    /// Step 4 of a cutover: lets the new cluster accept clients if the switch was recorded, and otherwise cleans up.
+    async fn conclude_cutover(
+        &self,
+        new: &Primary,
+        preparation: &Preparation,
+        paused_at: Instant,
+    ) -> Result<(), UpgradeError> {
+        let state = self.upgrades.consensus.state();
+        let upgrade = state.upgrade.as_ref();
+        let Some(upgrade) = upgrade.filter(|it| it.phase == UpgradePhase::Switched) else {
+            cutover_database::drop_new_consumer_slots(&preparation.prepared.pairs).await;
+            return Ok(());
+        };
+        agent_ports::failpoint::reach("cutover-recorded");
+        set_new_cluster_admission(&preparation.new_agent, new, upgrade.new_cluster_admission())
+            .step("admit clients")
+            .await?;
+        self.release_poolers(upgrade);
+        self.report_pause(paused_at, &preparation.remarks()).await;
+        Ok(())
+    }
+
     /// Step 1 of a rollback. It first takes over what operators have changed on the new cluster.
     async fn prepare_rollback(
         &self,
@@ -274,6 +232,71 @@ impl UpgradeExecutor<'_> {
         self.adopt_changes(gate.from).await?;
         let snapshot = gate.pass(Vec::new()).await?;
         Preparation::complete(gate, snapshot, new_agent).await
+    }
+
+    /// Step 3 of a rollback: makes the new cluster reject clients, replicates the rest, and records the outcome.
+    async fn attempt_rollback(
+        &self,
+        gate: &UpgradeGate<'_>,
+        preparation: &Preparation,
+        pause: &ClientPause<'_>,
+    ) -> Result<(), UpgradeError> {
+        let attempt = self.wait_for_phase(UpgradePhase::RollingBack).await?;
+        let state = self.upgrades.consensus.state();
+        let admission = state.upgrade.as_ref().map(Upgrade::new_cluster_admission);
+        let finish_switch = async {
+            let admission = admission.ok_or(UpgradeError::Ended)?;
+            set_new_cluster_admission(&preparation.new_agent, gate.from, admission)
+                .step("reject clients")
+                .await?;
+            preparation.finish_replication(gate).await?;
+            pause.jobs.correct_ports(self).await
+        };
+        self.record_outcome(
+            pause.began,
+            attempt,
+            finish_switch,
+            UpgradePhase::Following,
+            UpgradePhase::Switched,
+        )
+        .await
+    }
+
+    /// Step 4 of a rollback: if it was recorded, waits until the old server accepts clients, and replicates to the new
+    /// cluster again. Otherwise cleans up.
+    async fn conclude_rollback(
+        &self,
+        gate: &UpgradeGate<'_>,
+        preparation: &Preparation,
+        paused_at: Instant,
+    ) -> Result<(), UpgradeError> {
+        if self.current_phase() != Some(UpgradePhase::Following) {
+            cutover_database::drop_new_consumer_slots(&preparation.prepared.pairs).await;
+            return Ok(());
+        }
+        self.wait_until_clients_admitted(paused_at)
+            .step("admit clients")
+            .await;
+        self.report_pause(paused_at, &preparation.remarks()).await;
+        agent_ports::failpoint::reach("rollback-recorded");
+        let (old, new) = (gate.to, gate.from);
+        cutover_database::reverse_replication(old, new, gate.databases).await
+    }
+
+    /// Waits until the old server rejects clients, and has no client sessions left.
+    async fn wait_until_clients_rejected(&self) {
+        while self.server.clients().admits_clients() != Some(false) {
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// Waits until the old server accepts clients, or the pause has reached its limit.
+    async fn wait_until_clients_admitted(&self, paused_at: Instant) {
+        while self.server.clients().admits_clients() != Some(true)
+            && paused_at.elapsed() < self.upgrades.pause_limit.get()
+        {
+            tokio::time::sleep(POLL).await;
+        }
     }
 
     /// Waits until the new cluster is ready to serve clients. Its standbys may still be joining when the phase

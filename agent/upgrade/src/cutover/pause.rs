@@ -18,6 +18,13 @@ use units::HumanDuration;
 /// How long a single wait of a cutover may take.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A pause of the clients that has begun.
+pub(super) struct ClientPause<'a> {
+    pub began: Instant,
+    /// The `pg_cron` jobs, whose ports must be corrected before the pause ends.
+    pub jobs: CronJobs<'a>,
+}
+
 impl UpgradeExecutor<'_> {
     /// Calls `begin_switch`, and drops the slots that the preparation created for consumers if the switch does not
     /// begin.
@@ -25,20 +32,27 @@ impl UpgradeExecutor<'_> {
         &self,
         prepared: &'p PreparedCutover,
         phase: UpgradePhase,
-    ) -> Result<Option<(Instant, CronJobs<'p>)>, UpgradeError> {
-        let paused_at = async {
-            let jobs = CronJobs::wait_for_gap(&prepared.pairs, WAIT_TIMEOUT).await?;
-            let backends = match prepared.pairs.first() {
-                Some(pair) => tcp_backend_pids(&pair.from).await?,
-                None => BTreeSet::new(),
-            };
-            Ok(self.begin_switch(phase, backends).await?.map(|at| (at, jobs)))
-        };
-        let paused_at = paused_at.await;
-        if !matches!(paused_at, Ok(Some(_))) {
+    ) -> Result<Option<ClientPause<'p>>, UpgradeError> {
+        let pause = self.pause_clients(prepared, phase).await;
+        if !matches!(pause, Ok(Some(_))) {
             cutover_database::drop_new_consumer_slots(&prepared.pairs).await;
         }
-        paused_at
+        pause
+    }
+
+    /// Waits for a gap between `pg_cron` jobs, and then calls `begin_switch`.
+    async fn pause_clients<'p>(
+        &self,
+        prepared: &'p PreparedCutover,
+        phase: UpgradePhase,
+    ) -> Result<Option<ClientPause<'p>>, UpgradeError> {
+        let jobs = CronJobs::wait_for_gap(&prepared.pairs, WAIT_TIMEOUT).await?;
+        let backends = match prepared.pairs.first() {
+            Some(pair) => tcp_backend_pids(&pair.from).await?,
+            None => BTreeSet::new(),
+        };
+        let began = self.begin_switch(phase, backends).await?;
+        Ok(began.map(|began| ClientPause { began, jobs }))
     }
 
     /// Pauses the poolers and enters `phase`, which rejects clients. Returns when the pause began, or `None` if a
@@ -82,8 +96,8 @@ impl UpgradeExecutor<'_> {
     }
 
     /// Runs `work` within the remaining pause, and records which cluster serves clients: `success_phase` on success,
-    /// `failure_phase` otherwise. `attempt` is the number from `wait_for_phase`. `advance_from_turn` proposes a phase
-    /// together with that number, which ties the proposal to this attempt.
+    /// `failure_phase` otherwise. `attempt` is the number from `wait_for_phase`. Each proposal includes that number,
+    /// which ties it to this attempt.
     pub(super) async fn record_outcome(
         &self,
         paused_at: Instant,
@@ -101,31 +115,34 @@ impl UpgradeExecutor<'_> {
                 next: limit.raise(),
             }),
         };
-        let why = match outcome {
-            Ok(()) => match self
+        let recorded = match outcome {
+            // The entry may have been committed despite an error. The log accepts whichever of the two entries comes
+            // first.
+            Ok(()) => self
                 .record_switch(paused_at, attempt, success_phase)
                 .step("record the switch")
                 .await
-            {
-                Ok(()) => {
-                    limit.reset();
-                    tracing::info!(after = %HumanDuration(paused_at.elapsed()), side = success_phase.name(), "recorded which cluster serves clients");
-                    return self.wait_for_phase(success_phase).await.map(drop);
-                }
-                // The entry may have been committed despite the error. The log accepts whichever of the two entries
-                // comes first.
-                Err(error) => error.into(),
-            },
-            Err(why) => why,
+                .map_err(UpgradeError::from),
+            Err(why) => Err(why),
         };
+        if let Err(why) = recorded {
+            self.revert_switch(attempt, failure_phase, why).await;
+            return Ok(());
+        }
+        limit.reset();
+        tracing::info!(after = %HumanDuration(paused_at.elapsed()), side = success_phase.name(), "recorded which cluster serves clients");
+        self.wait_for_phase(success_phase).await.map(drop)
+    }
+
+    /// Proposes `failure_phase`, in which the clients stay on their cluster, and reports `why`.
+    async fn revert_switch(&self, attempt: u64, failure_phase: UpgradePhase, why: UpgradeError) {
         tracing::warn!(why = why.to_string(), "clients were not switched");
-        if let Err(error) = self.advance_from_turn(attempt, failure_phase).await {
+        if let Err(error) = self.advance_from_sequence(attempt, failure_phase).await {
             // The next step sees in the state which entry, if any, was committed.
             tracing::warn!(%error, "could not immediately revert the attempt to switch clients");
         }
         self.set_status(&format!("clients were not switched: {why}"))
             .await;
-        Ok(())
     }
 
     /// Proposes `phase` until the outcome is known or the pause is over, so that a new Raft leader reverts no switch.
@@ -138,7 +155,7 @@ impl UpgradeExecutor<'_> {
     ) -> Result<(), ProposeError> {
         let mut may_be_committed = false;
         loop {
-            match self.advance_from_turn(attempt, phase).await {
+            match self.advance_from_sequence(attempt, phase).await {
                 Err(ProposeError::Unknown { .. })
                     if paused_at.elapsed() < self.upgrades.pause_limit.get() =>
                 {

@@ -27,6 +27,8 @@ use std::time::Duration;
 /// old server remains.
 const RETIRING_FILE: &str = "retiring";
 const RECHECK_DELAY: Duration = Duration::from_secs(2);
+/// A member of the new cluster whose report is this old does not count as healthy.
+const MAX_REPORT_AGE_MS: u64 = 2_000;
 const KILL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The error that stops the old agent, which must then restart as the new one.
@@ -34,29 +36,33 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(15);
 #[error("this node is moving to the upgraded cluster")]
 pub struct Replaced;
 
-/// Describes a member of the new cluster for choosing which node moves next. `state` is the old cluster's. In `member`,
-/// `holder` means that it is the primary, and `gate_open` that it accepts writes.
+/// Describes a member of the new cluster for choosing which node moves next. `state` is the old cluster's.
 fn candidate(state: &ClusterState, member: &Member) -> Candidate {
     let old = state.member_named(&member.name);
-    let is_reporting = member.report_age_ms.is_some_and(|age| age < 2_000);
-    let is_working = match MemberKind::from_name(&member.kind) {
-        Some(MemberKind::Witness) => true,
-        _ if member.holder => member.gate_open == Some(true),
-        // A delayed standby does not stream until its replay has caught up, and a fenced node runs no server.
-        _ => {
-            MemberState::from_name(&member.state) == Some(MemberState::Streaming)
-                || member.fenced.is_some()
-                || (MemberRole::from_name(&member.role) == Some(MemberRole::Standby)
-                    && member.tags.contains_key("delay"))
-        }
-    };
+    let is_reporting = member.report_age_ms.is_some_and(|age| age < MAX_REPORT_AGE_MS);
     Candidate {
         name: member.name.clone(),
         is_primary: member.holder,
         // A node that has moved uses the old agent's address again, instead of the one with the port offset.
         has_moved: old.is_none_or(|(_, old)| old.peer == member.peer),
-        is_healthy: is_reporting && is_working,
+        is_healthy: is_reporting && is_working(member),
     }
+}
+
+/// Whether a member of the new cluster does what its role requires. `holder` means that it is the primary, and
+/// `gate_open` that it accepts writes.
+fn is_working(member: &Member) -> bool {
+    if MemberKind::from_name(&member.kind) == Some(MemberKind::Witness) {
+        return true;
+    }
+    if member.holder {
+        return member.gate_open == Some(true);
+    }
+    let is_streaming = MemberState::from_name(&member.state) == Some(MemberState::Streaming);
+    let is_standby = MemberRole::from_name(&member.role) == Some(MemberRole::Standby);
+    // A delayed standby does not stream until its replay has caught up, and a fenced node runs no server.
+    let is_delayed = is_standby && member.tags.contains_key("delay");
+    is_streaming || is_delayed || member.fenced.is_some()
 }
 
 impl Upgrades {
@@ -88,13 +94,17 @@ impl Upgrades {
         });
         // In a paused cluster, nothing would start the server again.
         let is_settled = cluster.pause.is_none() && cluster.sync.is_none_or(|sync| !sync.changing);
-        // With `pg_upgrade`, the primary's node must first finish converting its data directory.
-        let converts_data_directory =
-            upgrade.transfer.is_some() && state.holder == Some(self.consensus.node_id());
-        (upgrade.phase == UpgradePhase::Finished || some_node_has_moved)
+        let is_finished = upgrade.phase == UpgradePhase::Finished || some_node_has_moved;
+        is_finished
             && is_settled
-            && (!converts_data_directory || self.has_finished_conversion(upgrade))
+            && !self.is_still_converting(state, upgrade)
             && waits_for(&members, &self.file.config.node.name).is_none()
+    }
+
+    /// With `pg_upgrade`, the primary's node must finish converting its data directory before it moves.
+    fn is_still_converting(&self, state: &ClusterState, upgrade: &Upgrade) -> bool {
+        let is_primary = state.holder == Some(self.consensus.node_id());
+        upgrade.transfer.is_some() && is_primary && !self.has_finished_conversion(upgrade)
     }
 
     /// Commits the move. The new agent and its server must have stopped.

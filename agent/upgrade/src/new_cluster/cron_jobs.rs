@@ -26,10 +26,17 @@ pub(crate) const HAS_JOBS_SQL: &str = "SELECT 1 FROM pg_extension WHERE extname 
 /// A condition on `cron.job` for the jobs that connect over a Unix socket.
 const USES_SOCKET: &str = "nodename !~ '^[^/@]'";
 
+/// The ports of this node's old and new server while they run side by side.
+#[derive(Clone, Copy)]
+struct ServerPorts {
+    old: u16,
+    new: u16,
+}
+
 /// The ports that jobs must have on one server. A job that uses the Unix socket always needs the server's own.
 struct JobPorts {
-    /// The ports of the old and the new server. A job with any other port is meant for an unrelated server.
-    known: [u16; 2],
+    /// A job with any other port is meant for an unrelated server.
+    known: ServerPorts,
     /// Whether the old port leads to the cluster that serves clients. Jobs then keep it for TCP, so that they are also
     /// correct on the other cluster, and after the new servers have moved to that port.
     is_forwarded: bool,
@@ -41,7 +48,8 @@ impl JobPorts {
         if session.rows(HAS_JOBS_SQL).await?.is_empty() {
             return Ok(true);
         }
-        let ([old, new], is_forwarded) = (self.known, self.is_forwarded);
+        let ServerPorts { old, new } = self.known;
+        let is_forwarded = self.is_forwarded;
         let hosts = state.data_members().filter_map(|(_, member)| member.server());
         let hosts: String = hosts
             .map(|(host, _)| format!(", {}", sql_literal(host)))
@@ -54,13 +62,16 @@ impl JobPorts {
              OR nodename IN (current_setting('cron.host', true), 'localhost', '127.0.0.1', '::1'{hosts}))"
         );
         let find = format!("SELECT pg_is_in_recovery() FROM cron.job WHERE {is_wrong} LIMIT 1");
-        let is_standby = session.rows(&find).await?.optional_value::<bool>()?;
-        if is_standby == Some(false) {
+        let Some(is_standby) = session.rows(&find).await?.optional_value::<bool>()? else {
+            // No job has a wrong port.
+            return Ok(true);
+        };
+        if !is_standby {
             session
                 .rows(&format!("UPDATE cron.job SET nodeport = {port} WHERE {is_wrong}"))
                 .await?;
         }
-        Ok(is_standby.is_none())
+        Ok(false)
     }
 }
 
@@ -107,7 +118,10 @@ impl<'a> CronJobs<'a> {
             .socket(upgrade)
             .ok_or(UpgradeError::NoServer)?;
         let ports = JobPorts {
-            known: [new - upgrade.port_offset, new],
+            known: ServerPorts {
+                old: new - upgrade.port_offset,
+                new,
+            },
             is_forwarded: upgrade.forwards_ports,
         };
         ports.apply(&pair.to, &state).await.map(drop)
@@ -142,48 +156,64 @@ async fn check_job_ports(
     if state.clients.refused.is_some() || server.postmaster().borrow().is_none() {
         return Ok(Some(CHECK_INTERVAL));
     }
-    let is_beside = file.predecessor.is_some();
+    let runs_next_to_old_agent = file.predecessor.is_some();
     let ports = JobPorts {
         known,
-        is_forwarded: is_beside && state.predecessor.as_ref().is_some_and(|it| it.forwards_ports),
+        is_forwarded: runs_next_to_old_agent
+            && state.predecessor.as_ref().is_some_and(|it| it.forwards_ports),
     };
-    let open = async |database: &str| {
-        server
-            .open(database, SqlRole::Agent, &["statement_timeout=5000"])
-            .await
-    };
-    let sql = format!(
-        "SELECT setting FROM pg_settings JOIN pg_database ON datname = setting \
-         WHERE name = 'cron.database_name' AND {VALID_DATABASE}"
-    );
-    let rows = open("postgres").await?.rows(&sql).await?;
-    let (are_correct, delay) = match rows.optional_value::<String>()? {
-        Some(database) => (
-            ports.apply(open(&database).await?.as_ref(), state).await?,
-            CHECK_INTERVAL,
-        ),
-        None => (true, IDLE_INTERVAL),
-    };
-    // Without `--replace`, the servers keep their ports.
-    let mut servers = state.data_members().filter_map(|(_, member)| member.server());
-    let keeps_port = file
-        .config
-        .postgres
-        .as_ref()
-        .is_some_and(|it| it.listen.port() == known[1]);
-    if is_beside || !are_correct || (!keeps_port && servers.any(|(_, port)| port == known[1])) {
+    let job_database = find_job_database(server).await?;
+    if let Some(database) = &job_database {
+        let session = open(server, database).await?;
+        let were_correct = ports.apply(session.as_ref(), state).await?;
+        if !were_correct {
+            return Ok(Some(CHECK_INTERVAL));
+        }
+    }
+    if runs_next_to_old_agent || awaits_move_of_other_server(file, state, known.new) {
+        let delay = if job_database.is_some() {
+            CHECK_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        };
         return Ok(Some(delay));
     }
     tokio::fs::remove_file(file.config.node.state_dir.join(PORTS_FILE)).await?;
     Ok(None)
 }
 
-/// Returns the ports of the old and the new server. An agent that runs next to the old one records them.
-fn known_ports(file: &NodeFile) -> Result<Option<[u16; 2]>, UpgradeError> {
+/// Returns the database whose jobs `pg_cron` runs, if it is loaded.
+async fn find_job_database(server: &Instance) -> Result<Option<String>, UpgradeError> {
+    let sql = format!(
+        "SELECT setting FROM pg_settings JOIN pg_database ON datname = setting \
+         WHERE name = 'cron.database_name' AND {VALID_DATABASE}"
+    );
+    let session = open(server, "postgres").await?;
+    let rows = session.rows(&sql).await?;
+    Ok(rows.optional_value::<String>()?)
+}
+
+async fn open(server: &Instance, database: &str) -> Result<Box<dyn SqlSession>, UpgradeError> {
+    let settings = ["statement_timeout=5000"];
+    Ok(server.open(database, SqlRole::Agent, &settings).await?)
+}
+
+/// Whether this node's server has moved from `new_port` to the old port, but another server has not yet. Without
+/// `--replace`, the servers keep their ports.
+fn awaits_move_of_other_server(file: &NodeFile, state: &ClusterState, new_port: u16) -> bool {
+    let postgres = file.config.postgres.as_ref();
+    let keeps_port = postgres.is_some_and(|it| it.listen.port() == new_port);
+    let mut servers = state.data_members().filter_map(|(_, member)| member.server());
+    !keeps_port && servers.any(|(_, port)| port == new_port)
+}
+
+/// Reads the ports from `PORTS_FILE`. An agent that runs next to the old one creates that file.
+fn known_ports(file: &NodeFile) -> Result<Option<ServerPorts>, UpgradeError> {
     let config = &file.config;
     let path = config.node.state_dir.join(PORTS_FILE);
     if path.try_exists()? {
-        return Ok(Some(serde_json::from_slice(&limits::read(&path)?)?));
+        let [old, new]: [u16; 2] = serde_json::from_slice(&limits::read(&path)?)?;
+        return Ok(Some(ServerPorts { old, new }));
     }
     let (Some(_), Some(postgres), Some(offset)) = (
         &file.predecessor,
@@ -192,12 +222,10 @@ fn known_ports(file: &NodeFile) -> Result<Option<[u16; 2]>, UpgradeError> {
     ) else {
         return Ok(None);
     };
-    let ports = [
-        postgres.listen.port().saturating_sub(*offset),
-        postgres.listen.port(),
-    ];
-    durable::replace(&path, &serde_json::to_vec(&ports)?)?;
-    Ok(Some(ports))
+    let new = postgres.listen.port();
+    let old = new.saturating_sub(*offset);
+    durable::replace(&path, &serde_json::to_vec(&[old, new])?)?;
+    Ok(Some(ServerPorts { old, new }))
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ use agent_ports::Consensus;
 use agent_postgres::UPGRADE_SLOT_PREFIX;
 use pg_client::catalog::{Database, VALID_DATABASE};
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -93,6 +93,23 @@ impl Ports<'_> {
             control_group: None,
         })
     }
+
+    /// Returns all redirects that `upgrade` needs on this node, in the order in which they must match.
+    fn for_upgrade(&self, upgrade: &Upgrade, state: &ClusterState, groups: ServerGroups) -> Vec<Redirect> {
+        // Install the bypass only if its port can be bound, so that it takes no connections from another program.
+        // Otherwise the cutover finds that the bypass is missing.
+        let bypass = self
+            .bypass(upgrade)
+            .filter(|it| TcpListener::bind(it.from).is_ok());
+        let forwarded = self.to_new_cluster(upgrade);
+        let mut redirects = match self.postgres {
+            Some(listen) => groups.redirects(listen, &forwarded, state, upgrade),
+            None => Vec::new(),
+        };
+        redirects.extend(bypass);
+        redirects.extend(forwarded);
+        redirects
+    }
 }
 
 /// Why the redirects could not be installed.
@@ -124,15 +141,15 @@ impl RedirectTable {
         // that is already current needs no check of the table.
         let is_current = self.installed.take().as_ref() == Some(&wanted);
         let table = Redirects::for_agent(&self.state_dir);
-        self.installed = Some(if is_current && wanted.is_empty() {
-            wanted
-        } else {
-            let install = move || match is_current && table.table_exists() {
-                true => Ok(wanted),
-                false => install_redirects(&table, &wanted).map(|()| wanted),
-            };
-            tokio::task::spawn_blocking(install).await??
-        });
+        if is_current && wanted.is_empty() {
+            self.installed = Some(wanted);
+            return Ok(());
+        }
+        let install = move || match is_current && table.table_exists() {
+            true => Ok(wanted),
+            false => install_redirects(&table, &wanted).map(|()| wanted),
+        };
+        self.installed = Some(tokio::task::spawn_blocking(install).await??);
         Ok(())
     }
 }
@@ -155,6 +172,62 @@ fn install_redirects(table: &Redirects, wanted: &[Redirect]) -> Result<(), nix::
     Ok(())
 }
 
+/// The nf_tables tables that this agent maintains.
+struct Tables {
+    /// Has the redirects from earlier clusters to this one.
+    own: RedirectTable,
+    /// Has the redirects of the running upgrade. It is named after the new agent's state directory, because that agent
+    /// takes it over.
+    successor: Option<RedirectTable>,
+}
+
+impl Tables {
+    /// Updates every table even if one fails, and returns the first error.
+    async fn update(
+        &mut self,
+        file: &NodeFile,
+        ports: &Ports<'_>,
+        groups: ServerGroups,
+        state: &ClusterState,
+    ) -> Result<(), RedirectError> {
+        let own_result = self.own.set(ports.inherited_redirects(state)).await;
+        let upgrade = active_upgrade(state);
+        let new_state_dir = upgrade.map(|upgrade| file.paths(upgrade.to).state_dir);
+        let cleared = self.clear_obsolete_successor(new_state_dir.as_deref()).await;
+        let result = own_result.and(cleared);
+        let (Some(upgrade), Some(new_state_dir)) = (upgrade, new_state_dir) else {
+            return result;
+        };
+        let wanted = ports.for_upgrade(upgrade, state, groups);
+        let table = self
+            .successor
+            .get_or_insert_with(|| RedirectTable::new(new_state_dir));
+        let successor_result = table.set(wanted).await;
+        // A failure matters only if this upgrade is going to forward the ports.
+        match upgrade.forwards_ports {
+            true => result.and(successor_result),
+            false => result,
+        }
+    }
+
+    /// Clears the table of an upgrade that has ended or was aborted. `new_state_dir` belongs to the running upgrade.
+    async fn clear_obsolete_successor(&mut self, new_state_dir: Option<&Path>) -> Result<(), RedirectError> {
+        let obsolete = self
+            .successor
+            .take_if(|it| Some(it.state_dir.as_path()) != new_state_dir);
+        match obsolete {
+            Some(mut table) => table.set(Vec::new()).await,
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns the upgrade, unless it is being aborted.
+fn active_upgrade(state: &ClusterState) -> Option<&Upgrade> {
+    let upgrade = state.upgrade.as_ref();
+    upgrade.filter(|it| it.phase != UpgradePhase::Aborting)
+}
+
 /// Maintains this node's redirects until `stop`. They stay in the kernel afterward, like the server.
 pub async fn forward_ports(
     file: NodeFile,
@@ -168,50 +241,18 @@ pub async fn forward_ports(
         http: config.http.listen,
         offsets: &config.cluster.forward_port_offsets,
     };
-    let mut own_table = RedirectTable::new(config.node.state_dir.clone());
-    // This table is named after the new agent's state directory, because that agent takes it over.
-    let mut successor_table: Option<RedirectTable> = None;
+    let mut tables = Tables {
+        own: RedirectTable::new(config.node.state_dir.clone()),
+        successor: None,
+    };
     let mut states = consensus.watch();
     let mut groups = ServerGroups::default()
         .refreshed(&file, consensus.state().upgrade.as_ref())
         .await;
     loop {
         let state = states.borrow_and_update().clone();
-        // First update the redirects from earlier clusters to this one.
-        let mut result = own_table.set(ports.inherited_redirects(&state)).await;
-        let upgrade = state
-            .upgrade
-            .as_ref()
-            .filter(|it| it.phase != UpgradePhase::Aborting);
-        let new_agent_state_dir = upgrade.map(|upgrade| file.paths(upgrade.to).state_dir);
-        // Clear the table of an upgrade that has ended or was aborted.
-        if let Some(mut table) =
-            successor_table.take_if(|it| Some(&it.state_dir) != new_agent_state_dir.as_ref())
-        {
-            result = result.and(table.set(Vec::new()).await);
-        }
-        if let Some((upgrade, new_agent_state_dir)) = upgrade.zip(new_agent_state_dir) {
-            // Install the bypass only if its port can be bound, so that it takes no connections from another program.
-            // Otherwise the cutover finds that the bypass is missing.
-            let bypass = ports
-                .bypass(upgrade)
-                .filter(|it| TcpListener::bind(it.from).is_ok());
-            let forwarded = ports.to_new_cluster(upgrade);
-            let own = ports
-                .postgres
-                .map(|listen| groups.redirects(listen, &forwarded, &state, upgrade));
-            let wanted = own.into_iter().flatten().chain(bypass).chain(forwarded).collect();
-            let successor_result = successor_table
-                .get_or_insert_with(|| RedirectTable::new(new_agent_state_dir))
-                .set(wanted)
-                .await;
-            // A failure matters only if this upgrade is going to forward the ports.
-            result = result.and(if upgrade.forwards_ports {
-                successor_result
-            } else {
-                Ok(())
-            });
-        }
+        let upgrade = active_upgrade(&state);
+        let result = tables.update(&file, &ports, groups, &state).await;
         report_error(
             result
                 .err()

@@ -14,7 +14,7 @@ use agent_postgres::{OldServer, recorded_wal_location};
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
@@ -148,82 +148,16 @@ impl NodeFile {
     ) -> Result<String, NewAgentError> {
         let config = &self.config;
         let paths = self.paths(upgrade.to);
-        let offset = upgrade.port_offset;
-        let path = |path: &Path| Value::from(path.display().to_string());
-        // The new cluster has the same members on shifted ports. A member without a PostgreSQL address is a witness.
-        let mut members = Vec::new();
-        for member in state.members.values() {
-            let mut entry = Table::new();
-            entry.insert("name".to_owned(), member.name.clone().into());
-            entry.insert("peer".to_owned(), with_port_offset(&member.peer, offset)?.into());
-            entry.insert("witness".to_owned(), member.postgres.is_empty().into());
-            members.push(Value::Table(entry));
-        }
-        // Record how far the ports of the old cluster, and of those that it replaced, are below the new ones. Relative
-        // to the old cluster, its own distance is 0. This upgrade adds `offset` to every distance.
-        let earlier_offsets = config.cluster.forward_port_offsets.iter();
-        let former_port_offsets = [&0]
-            .into_iter()
-            .chain(earlier_offsets)
-            .map(|it| i64::from(*it) + i64::from(offset));
-        let mut changes = vec![
-            ("node.state_dir", path(&paths.state_dir)),
-            (
-                "cluster.name",
-                new_cluster_name(state, upgrade.to, upgrade.options.replaces).into(),
-            ),
-            (
-                "cluster.forward_port_offsets",
-                former_port_offsets.collect::<Vec<_>>().into(),
-            ),
-            ("cluster.members", Value::Array(members)),
-            // With logical replication, the new cluster runs next to the old one, and starts out rejecting clients. If
-            // `pg_upgrade` supplies its data directory, it waits for that instead of running `initdb`.
-            ("cluster.refuses_clients", upgrade.transfer.is_none().into()),
-            (
-                "cluster.awaits_data",
-                (upgrade.transfer.is_some() || upgrade.copies_files).into(),
-            ),
-            // The new cluster is not a standby cluster that follows another one, and this node may bootstrap it.
-            ("cluster.follows", "".into()),
-            ("cluster.join_only", false.into()),
-            // The agent's own ports are shifted too.
-            ("peer.listen", offset_listen_address(config.peer.listen, offset)?),
-            (
-                "peer.advertise",
-                with_port_offset(&config.peer.advertise.to_string(), offset)?.into(),
-            ),
-            ("http.listen", offset_listen_address(config.http.listen, offset)?),
-            (
-                "http.advertise",
-                with_port_offset(&config.http.advertise.to_string(), offset)?.into(),
-            ),
-            ("bootstrap", Value::Table(bootstrap_settings(state))),
-        ];
+        let mut changes = vec![("node.state_dir", path_value(&paths.state_dir))];
+        changes.extend(cluster_changes(config, state, upgrade)?);
+        changes.extend(listener_changes(config, upgrade.port_offset)?);
+        changes.push(("bootstrap", Value::Table(bootstrap_settings(state))));
         // Only a data node has PostgreSQL settings.
         if let (Some(postgres), Some(data_dir), Some(bin_dir)) = (&config.postgres, &paths.data_dir, bin_dir)
         {
-            changes.extend([
-                ("postgres.data_dir", path(data_dir)),
-                ("postgres.bin_dir", path(bin_dir)),
-                ("postgres.initdb_options", Value::Array(Vec::new())),
-                ("postgres.listen", offset_listen_address(postgres.listen, offset)?),
-                (
-                    "postgres.advertise",
-                    with_port_offset(&postgres.advertise.to_string(), offset)?.into(),
-                ),
-            ]);
-            // Use the same WAL volume as the old server. Each gets its own subdirectory.
-            let recorded_wal_dir = || recorded_wal_location(&config.node.state_dir);
-            if let Some(wal_dir) = postgres.wal_dir.clone().or_else(recorded_wal_dir) {
-                changes.push(("postgres.wal_dir", path(&wal_dir)));
-            }
-            if upgrade.transfer.is_none() {
-                changes.push((
-                    "postgres.parameters",
-                    replication_parameters(postgres, upgrade).into(),
-                ));
-            }
+            changes.push(("postgres.data_dir", path_value(data_dir)));
+            changes.push(("postgres.bin_dir", path_value(bin_dir)));
+            changes.extend(server_changes(postgres, &config.node.state_dir, upgrade)?);
         }
         Ok(agent_config::with_changes(
             &self.path,
@@ -231,6 +165,90 @@ impl NodeFile {
             changes,
         )?)
     }
+}
+
+/// A key of `node.toml`, and its value for the new agent.
+type Change = (&'static str, Value);
+
+fn path_value(path: &Path) -> Value {
+    Value::from(path.display().to_string())
+}
+
+/// Returns the changes to the `[cluster]` section.
+fn cluster_changes(
+    config: &NodeConfig,
+    state: &ClusterState,
+    upgrade: &Upgrade,
+) -> Result<Vec<Change>, PortOffsetError> {
+    let name = new_cluster_name(state, upgrade.to, upgrade.options.replaces);
+    let members = shifted_members(state, upgrade.port_offset)?;
+    // Record how far the ports of the old cluster, and of those that it replaced, are below the new ones.
+    let offset = i64::from(upgrade.port_offset);
+    let mut former_port_offsets = vec![offset];
+    for earlier in &config.cluster.forward_port_offsets {
+        former_port_offsets.push(i64::from(*earlier) + offset);
+    }
+    // With logical replication, the new cluster runs next to the old one, and starts out rejecting clients. If
+    // `pg_upgrade` supplies its data directory, it waits for that instead of running `initdb`.
+    let replicates = upgrade.transfer.is_none();
+    let runs_pg_upgrade = upgrade.transfer.is_some() || upgrade.copies_files;
+    Ok(vec![
+        ("cluster.name", name.into()),
+        ("cluster.forward_port_offsets", former_port_offsets.into()),
+        ("cluster.members", Value::Array(members)),
+        ("cluster.refuses_clients", replicates.into()),
+        ("cluster.awaits_data", runs_pg_upgrade.into()),
+        // The new cluster is not a standby cluster that follows another one, and this node may bootstrap it.
+        ("cluster.follows", "".into()),
+        ("cluster.join_only", false.into()),
+    ])
+}
+
+/// The new cluster has the same members on shifted ports. A member without a PostgreSQL address is a witness.
+fn shifted_members(state: &ClusterState, offset: u16) -> Result<Vec<Value>, PortOffsetError> {
+    let mut members = Vec::new();
+    for member in state.members.values() {
+        let mut entry = Table::new();
+        entry.insert("name".to_owned(), member.name.clone().into());
+        entry.insert("peer".to_owned(), shifted(&member.peer, offset)?);
+        entry.insert("witness".to_owned(), member.postgres.is_empty().into());
+        members.push(Value::Table(entry));
+    }
+    Ok(members)
+}
+
+/// Returns the changes that shift the agent's own ports.
+fn listener_changes(config: &NodeConfig, offset: u16) -> Result<Vec<Change>, PortOffsetError> {
+    Ok(vec![
+        ("peer.listen", shifted(&config.peer.listen, offset)?),
+        ("peer.advertise", shifted(&config.peer.advertise, offset)?),
+        ("http.listen", shifted(&config.http.listen, offset)?),
+        ("http.advertise", shifted(&config.http.advertise, offset)?),
+    ])
+}
+
+/// Returns the changes to the `[postgres]` section, apart from the data and binary directories.
+fn server_changes(
+    postgres: &Postgres,
+    old_state_dir: &Path,
+    upgrade: &Upgrade,
+) -> Result<Vec<Change>, PortOffsetError> {
+    let offset = upgrade.port_offset;
+    let mut changes = vec![
+        ("postgres.initdb_options", Value::Array(Vec::new())),
+        ("postgres.listen", shifted(&postgres.listen, offset)?),
+        ("postgres.advertise", shifted(&postgres.advertise, offset)?),
+    ];
+    // Use the same WAL volume as the old server. Each gets its own subdirectory.
+    let recorded_wal_dir = || recorded_wal_location(old_state_dir);
+    if let Some(wal_dir) = postgres.wal_dir.clone().or_else(recorded_wal_dir) {
+        changes.push(("postgres.wal_dir", path_value(&wal_dir)));
+    }
+    if upgrade.transfer.is_none() {
+        let parameters = replication_parameters(postgres, upgrade);
+        changes.push(("postgres.parameters", parameters.into()));
+    }
+    Ok(changes)
 }
 
 /// Returns the new server's parameters, raised as needed for logical replication in both directions.
@@ -251,16 +269,12 @@ fn replication_parameters(postgres: &Postgres, upgrade: &Upgrade) -> BTreeMap<St
     let mut minimums = crate::plan::capacity::default_parameters(0, upgrade.to);
     minimums.extend(upgrade.options.parameters.clone());
     // Raise each parameter to its minimum, and keep a configured value that is higher.
-    for (name, minimums) in minimums {
+    for (name, minimum) in minimums {
         let configured = parameters
             .get(&name)
             .and_then(|value| pg_formats::parse_integer::<u64>(value));
-        parameters.insert(
-            name,
-            configured
-                .map_or(minimums, |configured| configured.max(minimums))
-                .to_string(),
-        );
+        let value = configured.map_or(minimum, |configured| configured.max(minimum));
+        parameters.insert(name, value.to_string());
     }
     parameters
 }
@@ -286,7 +300,8 @@ pub(crate) fn with_port_offset(address: &str, offset: u16) -> Result<String, Por
     })
 }
 
-fn offset_listen_address(address: SocketAddr, offset: u16) -> Result<Value, PortOffsetError> {
+/// Like [`with_port_offset`], as a TOML value.
+fn shifted(address: &dyn Display, offset: u16) -> Result<Value, PortOffsetError> {
     with_port_offset(&address.to_string(), offset).map(Value::from)
 }
 

@@ -54,24 +54,38 @@ impl ServerGroups {
         upgrade: &Upgrade,
     ) -> Vec<Redirect> {
         let new_port = listen.port().saturating_add(upgrade.port_offset);
-        let rule = |from, to, group: Option<u64>| {
-            group.map(|_| Redirect {
-                from,
-                to,
-                control_group: group,
-            })
-        };
-        let to_new_server = forwarded.iter().filter(|it| it.to == new_port);
-        let old = to_new_server.filter_map(|it| rule(it.from, listen.port(), self.old));
-        // The new server's subscriptions must reach the old one at the members' addresses. So only loopback addresses
-        // are diverted, and only if no member's address or host name can be one.
-        let mut servers = state.data_members().filter_map(|(_, member)| member.server());
-        let diverts = listen.ip().is_unspecified()
-            && servers.all(|(host, _)| host.parse().is_ok_and(|it: IpAddr| !it.is_loopback()));
-        let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()]
-            .into_iter()
-            .filter(|_| diverts);
-        let new = loopback.filter_map(|ip| rule(SocketAddr::new(ip, listen.port()), new_port, self.new));
-        old.chain(new).collect()
+        let mut rules = Vec::new();
+        // The old server is exempt from the forwarding to the new one.
+        if let Some(group) = self.old {
+            for redirect in forwarded.iter().filter(|it| it.to == new_port) {
+                rules.push(Redirect {
+                    from: redirect.from,
+                    to: listen.port(),
+                    control_group: Some(group),
+                });
+            }
+        }
+        // The new server reaches itself through the old port.
+        if let Some(group) = self.new
+            && can_divert_loopback(listen, state)
+        {
+            for ip in [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)] {
+                rules.push(Redirect {
+                    from: SocketAddr::new(ip, listen.port()),
+                    to: new_port,
+                    control_group: Some(group),
+                });
+            }
+        }
+        rules
     }
+}
+
+/// Whether the new server's connections to loopback addresses can be diverted. Its subscriptions must reach the old
+/// server at the members' addresses. So no other address is diverted, and no member's address or host name may be a
+/// loopback address.
+fn can_divert_loopback(listen: SocketAddr, state: &ClusterState) -> bool {
+    let is_never_loopback = |host: &str| host.parse::<IpAddr>().is_ok_and(|ip| !ip.is_loopback());
+    let mut servers = state.data_members().filter_map(|(_, member)| member.server());
+    listen.ip().is_unspecified() && servers.all(|(host, _)| is_never_loopback(host))
 }

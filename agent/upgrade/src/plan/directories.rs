@@ -36,32 +36,47 @@ pub(crate) enum VolumeError {
 
 /// Fails unless `new` and the directories that are staged next to it will be on the volume of `old`.
 fn require_same_volume(old: &Path, new: &Path) -> Result<(), VolumeError> {
-    let failed = |path: &Path| {
-        let path = path.to_owned();
-        move |source| VolumeError::Access { path, source }
-    };
-    // `None` if the path does not exist.
-    let device = |path: &Path| match std::fs::metadata(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => Ok(None),
-        found => found.map(|metadata| Some(metadata.dev())).map_err(failed(path)),
-    };
-    let parent = |path: &Path| device(path.parent().unwrap_or(path));
-    let volume = parent(new)?;
+    let volume = parent_device(new)?;
     // A node that has no data yet creates it on the parent's volume too.
-    if device(old)?.is_some_and(|old| Some(old) != volume) {
-        let target = old.canonicalize().map_err(failed(old))?;
-        return Err(match device(&target)? == parent(&target)? {
-            true => VolumeError::Link {
+    if is_outside(old, volume)? {
+        let target = old.canonicalize().map_err(|error| access_error(old, error))?;
+        let is_mount_point = device(&target)? != parent_device(&target)?;
+        return Err(match is_mount_point {
+            true => VolumeError::MountPoint { mount: target },
+            false => VolumeError::Link {
                 link: old.to_owned(),
                 target,
             },
-            false => VolumeError::MountPoint { mount: target },
         });
     }
-    match device(new)? {
-        Some(new_volume) if Some(new_volume) != volume => Err(VolumeError::Prepared { path: new.to_owned() }),
-        _ => Ok(()),
+    if is_outside(new, volume)? {
+        return Err(VolumeError::Prepared { path: new.to_owned() });
     }
+    Ok(())
+}
+
+/// Whether `path` exists on another device than `volume`.
+fn is_outside(path: &Path, volume: Option<u64>) -> Result<bool, VolumeError> {
+    let found = device(path)?;
+    Ok(found.is_some() && found != volume)
+}
+
+/// Returns the ID of the device that contains `path`, or `None` if the path does not exist.
+fn device(path: &Path) -> Result<Option<u64>, VolumeError> {
+    match std::fs::metadata(path) {
+        Ok(metadata) => Ok(Some(metadata.dev())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => Ok(None),
+        Err(error) => Err(access_error(path, error)),
+    }
+}
+
+fn parent_device(path: &Path) -> Result<Option<u64>, VolumeError> {
+    device(path.parent().unwrap_or(path))
+}
+
+fn access_error(path: &Path, source: io::Error) -> VolumeError {
+    let path = path.to_owned();
+    VolumeError::Access { path, source }
 }
 
 impl NodeFile {

@@ -1,4 +1,7 @@
-//! Finds what would disable the [login block](pg_client::login_block) of the cluster that has no clients.
+//! Finds what would disable the [login block](pg_client::login_block) during a major upgrade.
+//!
+//! The block keeps superusers from logging in to the cluster that has no clients, where their writes would be lost. The
+//! agent sets it through `local_preload_libraries`, so any setting that overrides this parameter disables it.
 
 use crate::cutover::reconcile::{Difference, query_differences};
 use crate::error::UpgradeError;

@@ -86,60 +86,85 @@ impl Rehearsal {
         }
     }
 
+    /// Loads the roles and the schemas into the temporary server, and then compares it with the old server.
     async fn rehearse(&self, trial: &mut TrialServer) -> Result<Prediction, UpgradeError> {
-        // `pg_upgrade` loads an unedited dump in binary upgrade mode, which keeps extensions at their old versions.
-        let is_binary = self.method.runs_pg_upgrade();
-        let mut options = vec![REHEARSAL_LOCK_TIMEOUT];
-        if is_binary {
-            options.extend(["--binary-upgrade", "--quote-all-identifiers", "--no-tablespaces"]);
-        }
-        trial.start(if is_binary { &["-b"] } else { &[] }).await?;
-        trial.copy_globals(&options).await?;
-        options.extend(["--no-subscriptions", "--no-blobs"]);
+        let is_binary_upgrade = self.method.runs_pg_upgrade();
+        trial.start(if is_binary_upgrade { &["-b"] } else { &[] }).await?;
+        trial.copy_globals(&self.dump_options()).await?;
         let (old, new) = (self.server.pg_upgrade().own_server(), trial.local.clone());
         let (old, new) = (Endpoint::Local(&old), Endpoint::Local(&new));
         let databases = self.databases(old).await?;
         let mut prediction = Prediction::default();
         for database in &databases {
-            let loaded = match is_binary {
-                true => trial
-                    .copy_database(database, &options)
-                    .await
-                    .map_err(UpgradeError::from),
-                false => self.programs().load_schema(old, new, database, "").await,
-            };
-            let failure = loaded.err().map(|error| describe_failure(&error));
-            prediction
-                .failures
-                .extend(failure.map(|it| format!("{database}: {it}")));
+            if let Err(error) = self.load_schema(trial, old, new, database).await {
+                let failure = describe_failure(&error);
+                prediction.failures.push(format!("{database}: {failure}"));
+            }
         }
         if !prediction.failures.is_empty() {
             return Ok(prediction);
         }
-        if is_binary {
+        if is_binary_upgrade {
+            // Restart the server in normal mode.
             trial.start(&[]).await?;
         }
         for database in &databases {
-            if self.method != Method::Offline {
-                let (from, to) = (old.open(database).await?, new.open(database).await?);
-                let failures = super::row_trial::failures(&from, &to).await?;
-                prediction
-                    .failures
-                    .extend(failures.iter().map(|failure| format!("{database}: {failure}")));
-            }
-            for difference in self.compare_database(old, new, database).await? {
-                let difference = difference.in_database(database);
-                // This statement of the schema did not load, and the schema freeze would prevent a `REVOKE` later.
-                match difference.name.starts_with("privilege:") {
-                    true => prediction.failures.push(difference.to_string()),
-                    false => prediction.differences.push(difference),
-                }
-            }
+            self.predict_database(old, new, database, &mut prediction).await?;
         }
         prediction
             .differences
             .extend(self.compare_cluster(old, new).await?);
         Ok(prediction)
+    }
+
+    /// `pg_upgrade` loads an unedited dump in binary upgrade mode, which keeps extensions at their old versions.
+    fn dump_options(&self) -> Vec<&'static str> {
+        let mut options = vec![REHEARSAL_LOCK_TIMEOUT];
+        if self.method.runs_pg_upgrade() {
+            options.extend(["--binary-upgrade", "--quote-all-identifiers", "--no-tablespaces"]);
+        }
+        options
+    }
+
+    /// Loads the schema of `database` in the same way as the real upgrade.
+    async fn load_schema(
+        &self,
+        trial: &TrialServer,
+        old: Endpoint<'_>,
+        new: Endpoint<'_>,
+        database: &str,
+    ) -> Result<(), UpgradeError> {
+        if !self.method.runs_pg_upgrade() {
+            return self.programs().load_schema(old, new, database, "").await;
+        }
+        let mut options = self.dump_options();
+        options.extend(["--no-subscriptions", "--no-blobs"]);
+        Ok(trial.copy_database(database, &options).await?)
+    }
+
+    /// Adds the failures and differences of one database, whose schema is loaded, to `prediction`.
+    async fn predict_database(
+        &self,
+        old: Endpoint<'_>,
+        new: Endpoint<'_>,
+        database: &str,
+        prediction: &mut Prediction,
+    ) -> Result<(), UpgradeError> {
+        if self.method.replicates() {
+            let (from, to) = (old.open(database).await?, new.open(database).await?);
+            for failure in super::row_trial::failures(&from, &to).await? {
+                prediction.failures.push(format!("{database}: {failure}"));
+            }
+        }
+        for difference in self.compare_database(old, new, database).await? {
+            let difference = difference.in_database(database);
+            // This statement of the schema did not load, and the schema freeze would prevent a `REVOKE` later.
+            match difference.name.starts_with("privilege:") {
+                true => prediction.failures.push(difference.to_string()),
+                false => prediction.differences.push(difference),
+            }
+        }
+        Ok(())
     }
 
     /// Lists the databases whose schema the method loads.

@@ -28,20 +28,23 @@ pub(super) async fn failures(from: &Session, to: &Session) -> Result<Vec<String>
             "BEGIN; SET LOCAL search_path = ''; SET LOCAL session_replication_role = replica; {inserts}"
         );
         let error = to.query_without_timeout(&trial).await.err();
-        // Other errors, such as a violated constraint, can be caused by the rows that this server lacks.
-        let error = error.as_ref().and_then(|it| it.as_db_error());
-        let error = error.filter(|it| {
-            ["0A", "3F", "42", "58"]
-                .iter()
-                .any(|class| it.code().code().starts_with(class))
-        });
-        failures.extend(error.map(|it| {
-            format!(
-                "a replication worker cannot write table {table}: {}",
-                it.message()
-            )
-        }));
+        if let Some(error) = error.as_ref().and_then(|it| it.as_db_error())
+            && is_conclusive(error.code().code())
+        {
+            let message = error.message();
+            failures.push(format!(
+                "a replication worker cannot write table {table}: {message}"
+            ));
+        }
         query_without_timeout(to, "ROLLBACK").await?;
     }
     Ok(failures)
+}
+
+/// Whether an error with this SQLSTATE would also occur in the real upgrade. Other errors, such as a violated
+/// constraint, can be caused by the rows that the rehearsal's server lacks.
+fn is_conclusive(sqlstate: &str) -> bool {
+    // Feature not supported, invalid schema name, syntax error or access rule violation, and system error.
+    const CLASSES: [&str; 4] = ["0A", "3F", "42", "58"];
+    CLASSES.iter().any(|class| sqlstate.starts_with(class))
 }

@@ -50,45 +50,49 @@ impl UpgradeExecutor<'_> {
             error,
         })
         .await;
-        // Pause the upgrade if the same table keeps failing on its way to the new cluster.
-        let table_error = failure
-            .as_ref()
-            .filter(|it| matches!(it, UpgradeError::TableReplication { .. }) && flow == Flow::Forward);
         if status == ReplicationStatus::Current {
             self.upgrades.persistent_error.clear();
-        } else if let Some(error) = table_error {
-            let failures = worker_failure_count(&to.open("postgres").await?).await?;
-            if self
-                .upgrades
-                .persistent_error
-                .recurs(&error.to_string(), failures, Instant::now())
-            {
-                self.pause_automatically().await?;
-            }
+        } else if flow == Flow::Forward
+            && let Some(error @ UpgradeError::TableReplication { .. }) = &failure
+        {
+            self.pause_if_recurring(error, to).await?;
         }
         failure.map_or(Ok(()), Err)
     }
 
+    /// Pauses the upgrade if the same table keeps failing on its way to the new cluster.
+    async fn pause_if_recurring(
+        &self,
+        error: &UpgradeError,
+        subscriber: &Primary,
+    ) -> Result<(), UpgradeError> {
+        let failures = worker_failure_count(&subscriber.open("postgres").await?).await?;
+        let tracker = &self.upgrades.persistent_error;
+        if tracker.recurs(&error.to_string(), failures, Instant::now()) {
+            self.pause_automatically().await?;
+        }
+        Ok(())
+    }
+
     /// Withdraws the lag that a step could not measure because of `error`, and records an error that ends replication.
     pub(crate) async fn record_failed_step(&self, error: &UpgradeError) {
-        let health = match (error, &self.upgrade.health) {
-            (UpgradeError::FileCopySlotLost | UpgradeError::GapAfterFileCopy(_), _) => UpgradeHealth {
+        let health = match error {
+            UpgradeError::FileCopySlotLost | UpgradeError::GapAfterFileCopy(_) => UpgradeHealth {
                 lag_bytes: None,
                 error: Some(redact::status_message(&error.to_string())),
                 can_roll_back: None,
             },
             // The step has recorded these errors itself.
-            (
-                UpgradeError::TableReplication { .. }
-                | UpgradeError::DatabaseReplication { .. }
-                | UpgradeError::WorkerRestarting { .. }
-                | UpgradeError::RollbackImpossible(_),
-                _,
-            )
-            | (_, None) => return,
-            (_, Some(before)) => UpgradeHealth {
-                lag_bytes: None,
-                ..before.clone()
+            UpgradeError::TableReplication { .. }
+            | UpgradeError::DatabaseReplication { .. }
+            | UpgradeError::WorkerRestarting { .. }
+            | UpgradeError::RollbackImpossible(_) => return,
+            _ => match &self.upgrade.health {
+                Some(before) => UpgradeHealth {
+                    lag_bytes: None,
+                    ..before.clone()
+                },
+                None => return,
             },
         };
         self.record_health(health).await;
@@ -144,24 +148,7 @@ async fn find_failure(
     subscriber: &Session,
     status: ReplicationStatus,
 ) -> Result<Option<UpgradeError>, UpgradeError> {
-    // Find a database whose subscription has no worker older than two seconds. If the initial copy has had errors, look
-    // at the table synchronization workers, whose `relid` is set. Otherwise look at the apply worker, whose is NULL.
-    let (error_condition, relid_test) = match status {
-        ReplicationStatus::CopyHadErrors => (
-            format!(
-                "AND s.oid IN (SELECT subid FROM pg_stat_subscription_stats s WHERE {WORKER_ERRORS} > 0)"
-            ),
-            "NOT NULL",
-        ),
-        _ => (String::new(), "NULL"),
-    };
-    let failing_database_sql = format!(
-        "SELECT d.datname FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
-         WHERE subname = '{UPGRADE_OBJECT_NAME}' AND subenabled {error_condition} AND NOT EXISTS (SELECT FROM pg_stat_subscription w \
-         JOIN pg_stat_activity a USING (pid) WHERE w.subid = s.oid AND w.relid IS {relid_test} \
-         AND a.backend_start < now() - interval '2 s') LIMIT 1"
-    );
-    let failing_database = query_without_timeout(subscriber, &failing_database_sql).await?;
+    let failing_database = query_without_timeout(subscriber, &failing_database_query(status)).await?;
     let Some(database) = failing_database.optional_value::<String>()? else {
         return Ok(None);
     };
@@ -171,36 +158,54 @@ async fn find_failure(
         Err(_) => None,
     };
     Ok(match log.as_deref().and_then(last_worker_error) {
-        Some((Some(table), detail)) => Some(UpgradeError::TableReplication { table, detail }),
-        Some((None, detail)) => Some(UpgradeError::DatabaseReplication { database, detail }),
+        Some(WorkerError { table, detail }) => Some(match table {
+            Some(table) => UpgradeError::TableReplication { table, detail },
+            None => UpgradeError::DatabaseReplication { database, detail },
+        }),
         // The counters also include old errors that have been resolved.
         None if status == ReplicationStatus::CopyHadErrors => None,
         None => Some(UpgradeError::WorkerRestarting { database }),
     })
 }
 
-/// The last error of an apply or copy worker, with its table, unless the log shows that the copy has succeeded since.
-fn last_worker_error(log: &str) -> Option<(Option<String>, String)> {
-    // Returns the text of `line` between two markers.
-    let between = |line: &str, before: &str, after: &str| {
-        let (_, rest) = line.split_once(before)?;
-        Some(rest.split_once(after)?.0.to_owned())
+/// Returns the query for a database whose subscription has no worker older than two seconds.
+fn failing_database_query(status: ReplicationStatus) -> String {
+    // If the initial copy has had errors, check the table synchronization workers, whose `relid` is set. Otherwise
+    // check the apply worker, whose `relid` is NULL.
+    let (error_condition, relid_test) = match status {
+        ReplicationStatus::CopyHadErrors => (
+            format!(
+                "AND s.oid IN (SELECT subid FROM pg_stat_subscription_stats s WHERE {WORKER_ERRORS} > 0)"
+            ),
+            "NOT NULL",
+        ),
+        _ => (String::new(), "NULL"),
     };
+    format!(
+        "SELECT d.datname FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+         WHERE subname = '{UPGRADE_OBJECT_NAME}' AND subenabled {error_condition} AND NOT EXISTS (SELECT FROM pg_stat_subscription w \
+         JOIN pg_stat_activity a USING (pid) WHERE w.subid = s.oid AND w.relid IS {relid_test} \
+         AND a.backend_start < now() - interval '2 s') LIMIT 1"
+    )
+}
+
+/// An error of an apply or copy worker, from the server log.
+struct WorkerError {
+    /// The table that the error or its context names, if any.
+    table: Option<String>,
+    detail: String,
+}
+
+/// Returns the last error of a worker, unless the log shows that the copy has succeeded since.
+fn last_worker_error(log: &str) -> Option<WorkerError> {
     // Read the log backward, so that an error's context lines and the worker's exit are seen before the error itself.
     let (mut table, mut has_exited) = (None, false);
     let mut copied_tables = Vec::new();
     for line in log.lines().rev() {
-        // Note the tables whose copy has finished, the table that the error's context names, and the worker's exit.
         copied_tables.extend(between(line, ", table \"", "\" has finished"));
-        table = between(line, "target relation \"", "\"")
-            .or_else(|| between(line, "COPY ", ", line "))
-            .or_else(|| between(line, "row-level security enabled: \"", "\""))
-            .or(table);
+        table = failing_table(line).or(table);
         has_exited |= line.contains("\"logical replication") && line.contains("exit code 1");
-        let Some((_, message)) = line
-            .split_once("ERROR:  ")
-            .or_else(|| line.split_once("FATAL:  "))
-        else {
+        let Some(message) = error_message(line) else {
             continue;
         };
         // An error about a table counts unless that table was copied later. Any other error counts only if a
@@ -210,14 +215,34 @@ fn last_worker_error(log: &str) -> Option<(Option<String>, String)> {
             None => has_exited && copied_tables.is_empty(),
         };
         if is_current {
-            // Cut the message before any quoted value, which may be row data.
-            let message = message.split(": \"").next().unwrap_or(message);
-            return Some((table, message.trim().to_owned()));
+            let detail = message.to_owned();
+            return Some(WorkerError { table, detail });
         }
         // This error is unrelated or resolved, so continue with the one before it.
         (table, has_exited) = (None, false);
     }
     None
+}
+
+/// Returns the table that a line of an error report names.
+fn failing_table(line: &str) -> Option<String> {
+    between(line, "target relation \"", "\"")
+        .or_else(|| between(line, "COPY ", ", line "))
+        .or_else(|| between(line, "row-level security enabled: \"", "\""))
+}
+
+/// Returns the message of an `ERROR` or `FATAL` line. It is cut before any quoted value, which may be row data.
+fn error_message(line: &str) -> Option<&str> {
+    let (_, message) = line
+        .split_once("ERROR:  ")
+        .or_else(|| line.split_once("FATAL:  "))?;
+    Some(message.split(": \"").next().unwrap_or(message).trim())
+}
+
+/// Returns the text of `line` between two markers.
+fn between(line: &str, before: &str, after: &str) -> Option<String> {
+    let (_, rest) = line.split_once(before)?;
+    Some(rest.split_once(after)?.0.to_owned())
 }
 
 #[cfg(test)]
@@ -256,7 +281,7 @@ mod tests {
             (unrelated.to_owned(), None),
         ] {
             let found = last_worker_error(&log)
-                .map(|(table, error)| format!("{}: {error}", table.unwrap_or_default()));
+                .map(|WorkerError { table, detail }| format!("{}: {detail}", table.unwrap_or_default()));
             assert_eq!(found.as_deref(), expected, "{log}");
         }
     }

@@ -10,7 +10,7 @@
 
 use super::super::PROPOSAL_TIMEOUT;
 use super::{ADMISSION_TIMEOUT, POLL, UpgradeService, propose_error_status, require_upgrade_options_level};
-use agent_core::cluster::{ClientAdmission, Command, Predecessor};
+use agent_core::cluster::{ClientAdmission, ClusterState, Command, Predecessor};
 use agent_ports::grpc_error::refuse;
 use agent_ports::trace::Traced;
 use agent_ports::wall_time::stamp;
@@ -88,26 +88,14 @@ impl Clients for UpgradeService {
                 "Connect to the primary's agent.",
             ));
         };
-        let refuses = !refused.is_empty();
+        let accepts_clients = refused.is_empty();
         let wanted = ClientAdmission {
             sequence: turn,
-            refused: Some(refused).filter(|_| refuses),
+            refused: (!accepts_clients).then_some(refused),
         };
-        // The old cluster repeats its decision periodically.
-        let is_repeated = state.clients == wanted;
-        let command = Command::AdmitClients {
-            request: None,
-            wanted,
-            at: stamp(),
-        };
-        let proposal = self.upgrades.consensus.propose(command, PROPOSAL_TIMEOUT);
-        let proposed = match is_repeated {
-            true => proposal.await,
-            false => proposal.step("record the admission").await,
-        };
-        proposed.map_err(propose_error_status)?;
+        self.commit_admission(&state, wanted).await?;
         let in_effect = async {
-            while server.clients().admits_clients() != Some(!refuses) {
+            while server.clients().admits_clients() != Some(accepts_clients) {
                 tokio::time::sleep(POLL).await;
             }
         };
@@ -120,5 +108,24 @@ impl Clients for UpgradeService {
                 "Retry the request.",
             )),
         }
+    }
+}
+
+impl UpgradeService {
+    /// Commits `wanted` to this cluster's log. The old cluster repeats its decision periodically, so only a change is
+    /// traced as a step of the cutover.
+    async fn commit_admission(&self, state: &ClusterState, wanted: ClientAdmission) -> Result<(), Status> {
+        let is_repeated = state.clients == wanted;
+        let command = Command::AdmitClients {
+            request: None,
+            wanted,
+            at: stamp(),
+        };
+        let proposal = self.upgrades.consensus.propose(command, PROPOSAL_TIMEOUT);
+        let proposed = match is_repeated {
+            true => proposal.await,
+            false => proposal.step("record the admission").await,
+        };
+        proposed.map(drop).map_err(propose_error_status)
     }
 }

@@ -101,40 +101,42 @@ fn compare_settings(
     pending_restart: &BTreeMap<String, bool>,
 ) -> Vec<Difference> {
     let mut differences = Vec::new();
-    for (name, source_value) in source
-        .iter()
-        .filter(|(name, _)| !MANAGED_PARAMETERS.contains(&name.as_str()))
-    {
-        let detail = match (target.get(name), pending_restart.get(name).copied()) {
-            // The target's version lacks this parameter, which `losses::by_new_version` reports.
-            // A name with a dot is a custom one, which any version accepts.
-            (_, None) if !name.contains('.') => {
-                continue;
-            }
-            (Some(target_value), Some(true)) if target_value == source_value => {
-                "needs a restart of the other cluster".to_owned()
-            }
-            (Some(target_value), _) if target_value == source_value => continue,
-            // The archive settings may differ, but the target must have its own if the source uses them.
-            (None, _)
-                if ARCHIVE_PARAMETERS.contains(&name.as_str())
-                    && (source_value.is_empty() || source_value == "off") =>
-            {
-                continue;
-            }
-            (None, _) if ARCHIVE_PARAMETERS.contains(&name.as_str()) => {
-                "is not copied, because each cluster needs its own archive".to_owned()
-            }
-            (Some(_), _) if ARCHIVE_PARAMETERS.contains(&name.as_str()) => continue,
-            (None, _) => "is not set on the other cluster".to_owned(),
-            (Some(target_value), _) => format!(
-                "is \"{}\" on the other cluster",
-                redact::setting(name, target_value)
-            ),
-        };
-        differences.push(Difference::new(format!("setting:{name}"), detail));
+    for (name, source_value) in source {
+        // A name with a dot is a custom one, which any version accepts. `losses::by_new_version` reports the parameters
+        // that the target's version lacks.
+        let target_accepts = pending_restart.contains_key(name) || name.contains('.');
+        if !target_accepts || MANAGED_PARAMETERS.contains(&name.as_str()) {
+            continue;
+        }
+        let target_value = target.get(name).map(String::as_str);
+        let needs_restart = pending_restart.get(name) == Some(&true);
+        if let Some(detail) = describe_difference(name, source_value, target_value, needs_restart) {
+            differences.push(Difference::new(format!("setting:{name}"), detail));
+        }
     }
     differences
+}
+
+/// Describes how the target differs in a parameter that the source has configured, unless that is harmless.
+fn describe_difference(
+    name: &str,
+    source_value: &str,
+    target_value: Option<&str>,
+    needs_restart: bool,
+) -> Option<String> {
+    if target_value == Some(source_value) {
+        return needs_restart.then(|| "needs a restart of the other cluster".to_owned());
+    }
+    // The archive settings may differ, but the target must have its own if the source uses them.
+    if ARCHIVE_PARAMETERS.contains(&name) {
+        let is_used = !matches!(source_value, "" | "off");
+        let is_missing = is_used && target_value.is_none();
+        return is_missing.then(|| "is not copied, because each cluster needs its own archive".to_owned());
+    }
+    Some(match target_value {
+        None => "is not set on the other cluster".to_owned(),
+        Some(value) => format!("is \"{}\" on the other cluster", redact::setting(name, value)),
+    })
 }
 
 #[cfg(test)]

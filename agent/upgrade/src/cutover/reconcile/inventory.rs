@@ -8,8 +8,10 @@ use crate::error::UpgradeError;
 use crate::primary::query_without_timeout;
 use agent_postgres::Session;
 use pg_client::{Row, RowError};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+/// How often `apply_to` executes the statements for the remaining mismatches.
 const MAX_PASSES: usize = 8;
 
 /// One row of a query such as `globals.sql`. It can contain a password, so it has no `Debug`.
@@ -47,6 +49,14 @@ struct Mismatch<'a> {
     target: Option<&'a Item>,
 }
 
+/// The order of the statements. Items are created by rising rank, and then removed by falling rank: a role is dropped
+/// after its objects have a new owner.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Order {
+    Establish(i16),
+    Remove(Reverse<i16>),
+}
+
 impl Mismatch<'_> {
     fn statement(&self) -> Option<&str> {
         match (self.source, self.target) {
@@ -55,12 +65,11 @@ impl Mismatch<'_> {
         }
     }
 
-    /// The sort key. Items are created by rising rank, and then removed by falling rank: a role is dropped after its
-    /// objects have a new owner.
-    fn order(&self) -> (bool, i16) {
+    /// The sort key.
+    fn order(&self) -> Order {
         match (self.source, self.target) {
-            (Some(wanted), _) => (false, wanted.rank),
-            (None, surplus) => (true, surplus.map_or(0, |item| -item.rank)),
+            (Some(wanted), _) => Order::Establish(wanted.rank),
+            (None, surplus) => Order::Remove(Reverse(surplus.map_or(0, |item| item.rank))),
         }
     }
 
@@ -71,6 +80,15 @@ impl Mismatch<'_> {
             _ => "differs between the clusters",
         }
     }
+}
+
+/// Whether an item is missing on one server or defined differently, and neither server exempts it.
+fn differ(source: Option<&Item>, target: Option<&Item>) -> bool {
+    let is_exempt = |item: &Item| item.definition.is_none();
+    if source.is_some_and(is_exempt) || target.is_some_and(is_exempt) {
+        return false;
+    }
+    source.map(|item| &item.definition) != target.map(|item| &item.definition)
 }
 
 impl Inventory {
@@ -96,12 +114,7 @@ impl Inventory {
             source: self.0.get(name),
             target: target.0.get(name),
         });
-        let mut mismatches: Vec<_> = pairs
-            .filter(|pair| {
-                let [source, target] = [pair.source, pair.target].map(|item| item.map(|it| &it.definition));
-                source != target && source != Some(&None) && target != Some(&None)
-            })
-            .collect();
+        let mut mismatches: Vec<_> = pairs.filter(|pair| differ(pair.source, pair.target)).collect();
         mismatches.sort_by_key(Mismatch::order);
         mismatches
     }
@@ -120,27 +133,14 @@ impl Inventory {
         // Repeat while that helps, because one statement can change other items: a new owner takes over the former
         // owner's privileges, and a grant option allows the next grant.
         for _ in 0..MAX_PASSES {
-            let mut changed = false;
-            for mismatch in self.mismatches(&present) {
-                let Some(statement) = mismatch.statement() else {
-                    continue;
-                };
-                match query_without_timeout(
-                    target,
-                    &format!("SET LOCAL search_path = pg_catalog; {statement}"),
-                )
-                .await
-                {
-                    Ok(_) => changed = true,
-                    Err(error) => drop(errors.insert(mismatch.name.to_owned(), error)),
-                }
-            }
-            if !changed {
+            if !self.execute_statements(target, &present, &mut errors).await {
                 break;
             }
-            if std::mem::replace(&mut present, Inventory::read(target, sql).await?) == present {
+            let updated = Inventory::read(target, sql).await?;
+            if updated == present {
                 break;
             }
+            present = updated;
         }
         let mut remaining = self.differences(&present);
         for difference in &mut remaining {
@@ -149,6 +149,30 @@ impl Inventory {
             }
         }
         Ok(remaining)
+    }
+
+    /// Executes the statement of each mismatch with `present`, and records failures in `errors` by the item's name.
+    /// Returns whether any statement succeeded.
+    async fn execute_statements(
+        &self,
+        target: &Session,
+        present: &Inventory,
+        errors: &mut BTreeMap<String, UpgradeError>,
+    ) -> bool {
+        let mut any_succeeded = false;
+        for mismatch in self.mismatches(present) {
+            let Some(statement) = mismatch.statement() else {
+                continue;
+            };
+            let sql = format!("SET LOCAL search_path = pg_catalog; {statement}");
+            match query_without_timeout(target, &sql).await {
+                Ok(_) => any_succeeded = true,
+                Err(error) => {
+                    errors.insert(mismatch.name.to_owned(), error);
+                }
+            }
+        }
+        any_succeeded
     }
 }
 

@@ -1,5 +1,8 @@
-//! The last timeline on which a subscriber was known to have no gap. It is stored as the comment of
-//! `pgctl_upgrade.mark`, which reaches the subscriber's standbys but not the other cluster.
+//! Records and reads the *baseline* of a major upgrade's subscriber: the last timeline on which it was known to have no
+//! gap, that is, to have missed no replicated change. The promotions since then show what it may have lost.
+//!
+//! The baseline is stored as the comment of `pgctl_upgrade.mark`, which reaches the subscriber's standbys but not the
+//! other cluster.
 
 use super::ACTION;
 use super::decide::Kept;

@@ -1,4 +1,9 @@
-//! Decides what a subscription needs so that it misses no change.
+//! Decides what the subscription of a major upgrade needs so that it misses no change, even if its cluster fails over.
+//!
+//! A subscriber confirms changes that it can still lose. An *anchored* subscription therefore reads a disposable
+//! *stream slot*, while the publisher's *anchor* slot retains everything that is not known to be durable. It needs a
+//! password file to connect, which PostgreSQL deletes in any recovery. A *direct* subscription reads the anchor slot
+//! itself. A *gap* means that the subscriber may have missed changes.
 
 use crate::promotion::Promotion;
 

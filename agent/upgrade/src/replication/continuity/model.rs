@@ -1,5 +1,9 @@
-//! Explores every interleaving of an apply worker, failures of both clusters, and the agent's statements. Positions
-//! count the publisher's commits.
+//! A model test: the subscriber of a major upgrade never skips a commit without the agent reporting a gap.
+//!
+//! The subscriber reads a disposable *stream* slot, while the *anchor* slot retains everything that it may still lose.
+//! The test explores every interleaving of an apply worker, failures of both clusters, and the agent's statements. A
+//! `World` is one state, whose positions count the publisher's commits. A `Mutant` is a deliberate flaw in the
+//! protocol, which the model must detect.
 
 use super::decide::{Action, Kept, Subscription, decide};
 use std::collections::BTreeSet;

@@ -1,5 +1,8 @@
-//! The file from which an anchored subscription reads its password. PostgreSQL deletes it at the start of any recovery,
-//! so that no apply worker connects before the agent has replaced the stream slot.
+//! The file from which the subscription of a major upgrade reads its password.
+//!
+//! After a crash or failover, the subscriber may have lost changes that its slot has already confirmed. The file is in
+//! `pg_snapshots`, which PostgreSQL empties at the start of any recovery. So no apply worker connects before the agent
+//! has replaced that slot with one that still has the changes.
 
 use crate::error::UpgradeError;
 use crate::primary::Primary;

@@ -5,19 +5,22 @@ use agent_postgres::{UPGRADE_ROLE, quote_name};
 /// Returns whether `line` creates or alters one of the agents' roles, whose name may be quoted. The new cluster has its
 /// own, with other passwords.
 pub(super) fn defines_agent_role(line: &str) -> bool {
+    let definition = line
+        .strip_prefix("CREATE ROLE ")
+        .or_else(|| line.strip_prefix("ALTER ROLE "));
+    let Some(definition) = definition else {
+        return false;
+    };
     let roles = ["pgctl_replication", "pgctl_rewind", UPGRADE_ROLE];
-    let verbs = ["CREATE ROLE ", "ALTER ROLE "];
-    verbs
-        .iter()
-        .filter_map(|verb| line.strip_prefix(verb))
-        .any(|rest| {
-            roles.iter().any(|role| {
-                let rest = rest
-                    .strip_prefix(role)
-                    .or_else(|| rest.strip_prefix(&quote_name(role)));
-                rest.is_some_and(|rest| rest.starts_with([' ', ';']))
-            })
-        })
+    roles.iter().any(|role| starts_with_name(definition, role))
+}
+
+/// Returns whether the first word of `text` is `name`, with or without quotes.
+fn starts_with_name(text: &str, name: &str) -> bool {
+    let rest = text
+        .strip_prefix(name)
+        .or_else(|| text.strip_prefix(&quote_name(name)));
+    rest.is_some_and(|rest| rest.starts_with([' ', ';']))
 }
 
 /// Splits the output of `pg_dump --create` at `\connect`, into the statements that create the database and its schema.
@@ -51,21 +54,25 @@ const UPGRADE_STATEMENTS: [&str; 4] = [
 /// Removes `WITH SCHEMA` for extensions that require a fixed schema, so that the server chooses it. The schema can
 /// differ between versions, as with `pg_cron`.
 pub(super) fn omit_fixed_extension_schemas(schema: &str, fixed_schema: &[String]) -> String {
-    let lines = schema.split_inclusive('\n').map(|line| {
-        let definition = line.strip_prefix("CREATE EXTENSION IF NOT EXISTS ");
-        let name = definition
-            .and_then(|rest| rest.split_once(" WITH SCHEMA "))
-            .map(|(name, _)| name);
-        match name.filter(|name| {
-            fixed_schema
-                .iter()
-                .any(|extension| quote_name(extension) == **name || extension == name)
-        }) {
-            Some(name) => format!("CREATE EXTENSION IF NOT EXISTS {name};\n"),
-            None => line.to_owned(),
-        }
-    });
+    let has_fixed_schema = |name: &str| {
+        fixed_schema
+            .iter()
+            .any(|extension| quote_name(extension) == name || extension == name)
+    };
+    let lines = schema
+        .split_inclusive('\n')
+        .map(|line| match created_extension(line) {
+            Some(name) if has_fixed_schema(name) => format!("CREATE EXTENSION IF NOT EXISTS {name};\n"),
+            _ => line.to_owned(),
+        });
     lines.collect()
+}
+
+/// Returns the name, as the dump writes it, of the extension that `line` creates in an explicit schema.
+fn created_extension(line: &str) -> Option<&str> {
+    let definition = line.strip_prefix("CREATE EXTENSION IF NOT EXISTS ")?;
+    let (name, _) = definition.split_once(" WITH SCHEMA ")?;
+    Some(name)
 }
 
 /// Makes `GRANT` and `REVOKE` on missing functions succeed, because a newer version of an extension can lack a
