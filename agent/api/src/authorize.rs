@@ -14,8 +14,10 @@ use super::reflection::is_reflection;
 use super::request_state::{AuditDetail, RequestState};
 use super::{arguments, revocation};
 use agent_ports::connections::ClientIdentity;
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body_util::Full;
+use proto::DecodedRequest;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -90,20 +92,15 @@ where
         Box::pin(async move {
             // gRPC reflection is open to viewers, and is not audited.
             if is_reflection(service_and_method(request.uri().path()).0) {
-                // The request is a stream, so its body cannot be read in advance.
-                let permitted = match role_permits(client.caller.role, Role::Viewer) {
-                    true => request_state.verify(&client.caller),
-                    false => Err(permission_denied(&client, Role::Viewer, "ServerReflectionInfo")),
-                };
-                if let Err(status) = permitted {
+                if let Err(status) = check_reflection(&request_state, &client) {
                     return Ok(status.into_http());
                 }
                 let response = service.call(request).await?;
-                // End the stream if the credential becomes invalid. `false` omits the warning that an operation may
-                // continue, because reflection starts none.
-                return Ok(
-                    response.map(|body| revocation::while_valid(body, request_state, client.caller, false))
-                );
+                // Reflection starts no operation that could continue after its stream has ended.
+                let reports_on_operation = false;
+                return Ok(response.map(|body| {
+                    revocation::while_valid(body, request_state, client.caller, reports_on_operation)
+                }));
             }
             let (request, call) = match check_request(request_state, client, request).await {
                 Ok(admitted) => admitted,
@@ -112,6 +109,85 @@ where
             let response = service.call(request).await?;
             Ok(call.finish(response).await)
         })
+    }
+}
+
+/// Checks the role and the credential for gRPC reflection. Its request is a stream, so the body cannot be read in
+/// advance.
+fn check_reflection(request_state: &RequestState, client: &ClientIdentity) -> Result<(), Status> {
+    if !role_permits(client.caller.role, Role::Viewer) {
+        return Err(permission_denied(client, Role::Viewer, "ServerReflectionInfo"));
+    }
+    request_state.verify(&client.caller)
+}
+
+/// A request whose body has been read, but which has not been checked yet.
+struct ReceivedCall {
+    required: Role,
+    method: String,
+    /// The raw and the decoded body, or why it is invalid.
+    body: Result<(Bytes, DecodedRequest), Status>,
+}
+
+impl ReceivedCall {
+    /// Whether the request, if it is accepted, is audited and counted against the rate limit.
+    fn is_audited(&self) -> bool {
+        // `CheckSettings` changes nothing, but runs PostgreSQL programs on the caller's input.
+        let is_sensitive = self.required != Role::Viewer || self.method == "CheckSettings";
+        is_sensitive && !self.continues_comparison()
+    }
+
+    /// Comparing the two clusters of an upgrade (`Compare`) takes one request per table. Only the first one counts.
+    fn continues_comparison(&self) -> bool {
+        let Ok((_, decoded)) = &self.body else {
+            return false;
+        };
+        self.method == "Compare"
+            && decoded.fields["after_table"]
+                .as_str()
+                .is_some_and(|it| !it.is_empty())
+    }
+
+    /// Checks the credential, the role, the field sizes and the rate limit. Returns the body.
+    fn check(
+        &self,
+        request_state: &RequestState,
+        client: &ClientIdentity,
+    ) -> Result<&(Bytes, DecodedRequest), Status> {
+        request_state.verify(&client.caller)?;
+        if !role_permits(client.caller.role, self.required) {
+            return Err(permission_denied(client, self.required, &self.method));
+        }
+        let body = self.body.as_ref().map_err(Status::clone)?;
+        let (_, decoded) = body;
+        // The empty field path selects the whole request.
+        arguments::check_sizes(&self.method, "", &decoded.fields)?;
+        if self.is_audited() && !request_state.try_acquire_token(client, Instant::now()) {
+            return Err(rate_limit_error());
+        }
+        Ok(body)
+    }
+
+    /// Builds the first audit record. `rejection` is `None` if the request is accepted.
+    fn record(&self, client: &ClientIdentity, rejection: Option<&Status>) -> AuditRecord {
+        let max_argument_bytes = match rejection {
+            None if self.required != Role::Viewer => RECORDED_BYTES,
+            _ => UNPRIVILEGED_RECORDED_BYTES,
+        };
+        let fields = match &self.body {
+            Ok((_, decoded)) => arguments::for_audit(decoded.fields.clone()),
+            Err(_) => String::new(),
+        };
+        AuditRecord {
+            id: Some(uuid::Uuid::new_v4().to_string()),
+            at_unix_ms: agent_ports::wall_time::stamp().0,
+            by: client.caller.to_string(),
+            from: client.from.ip().to_string(),
+            method: self.method.clone(),
+            arguments: limits::truncate(&fields, max_argument_bytes),
+            what: String::new(),
+            outcome: rejection.map_or(STARTED, Status::message).to_owned(),
+        }
     }
 }
 
@@ -134,68 +210,33 @@ async fn check_request(
 ) -> Result<(http::Request<Body>, AcceptedCall), Status> {
     let (head, body) = request.into_parts();
     let (required, method) = required_role(head.uri.path());
-    // `CheckSettings` changes nothing, but runs PostgreSQL programs on the caller's input.
-    let mut audited = required != Role::Viewer || method == "CheckSettings";
-    let permitted = role_permits(client.caller.role, required);
     // The role determines how large the body may be. A caller that will be denied gets the limit for no role.
-    let may_call = permitted && !request_state.is_revoked(&client.caller);
-    let read_result = arguments::read(head.uri.path(), body, may_call.then_some(client.caller.role)).await;
-    // Comparing the two clusters of an upgrade (`Compare`) takes one request per table. Only the first request is
-    // audited and counted against the rate limit.
-    let continues_comparison =
-        |fields: &serde_json::Value| fields["after_table"].as_str().is_some_and(|it| !it.is_empty());
-    audited &= !(method == "Compare"
-        && read_result
-            .as_ref()
-            .is_ok_and(|(_, decoded)| continues_comparison(&decoded.fields)));
-    // Verify after reading: a client can delay the body until its credential has expired.
-    let checked = request_state.verify(&client.caller).and_then(|()| {
-        if !permitted {
-            return Err(permission_denied(&client, required, &method));
-        }
-        let (bytes, decoded) = read_result.as_ref().map_err(Status::clone)?;
-        // The empty field path selects the whole request.
-        arguments::check_sizes(&method, "", &decoded.fields)?;
-        if audited && !request_state.try_acquire_token(&client, Instant::now()) {
-            return Err(rate_limit_error());
-        }
-        Ok((bytes.clone(), decoded.streams))
-    });
-    // Decide whether to write a record, with which outcome, and at what size. A rejection is recorded only while the
-    // client is within its rate limit.
-    let (should_record, outcome, max_argument_bytes) = match &checked {
-        Ok(_) if required == Role::Viewer => (audited, STARTED, UNPRIVILEGED_RECORDED_BYTES),
-        Ok(_) => (audited, STARTED, RECORDED_BYTES),
-        Err(status) => (
-            request_state.try_acquire_token(&client, Instant::now()),
-            status.message(),
-            UNPRIVILEGED_RECORDED_BYTES,
-        ),
+    let may_call = role_permits(client.caller.role, required) && !request_state.is_revoked(&client.caller);
+    let body = arguments::read(head.uri.path(), body, may_call.then_some(client.caller.role)).await;
+    let call = ReceivedCall {
+        required,
+        method,
+        body,
     };
-    let record = should_record.then(|| {
-        let fields = read_result.map(|(_, decoded)| arguments::for_audit(decoded.fields));
-        AuditRecord {
-            id: Some(uuid::Uuid::new_v4().to_string()),
-            at_unix_ms: agent_ports::wall_time::stamp().0,
-            by: client.caller.to_string(),
-            from: client.from.ip().to_string(),
-            method,
-            arguments: limits::truncate(&fields.unwrap_or_default(), max_argument_bytes),
-            what: String::new(),
-            outcome: outcome.to_owned(),
-        }
-    });
+    // Check after reading: a client can delay the body until its credential has expired.
+    let checked = call.check(&request_state, &client);
+    let should_record = match &checked {
+        Ok(_) => call.is_audited(),
+        // A rejection is recorded only while the client is within its rate limit.
+        Err(_) => request_state.try_acquire_token(&client, Instant::now()),
+    };
+    let record = should_record.then(|| call.record(&client, checked.as_ref().err()));
     if let Some(record) = &record {
         request_state.log.write(record.clone()).await;
     }
-    let (bytes, streams) = checked?;
-    let request = http::Request::from_parts(head, Body::new(Full::new(bytes)));
+    let (bytes, decoded) = checked?;
+    let request = http::Request::from_parts(head, Body::new(Full::new(bytes.clone())));
     Ok((
         request,
         AcceptedCall {
             request_state,
             client_identity: client,
-            streams,
+            streams: decoded.streams,
             record,
         },
     ))

@@ -20,6 +20,7 @@ use agent_health::{Answer, Assessment, Evidence, assess};
 use agent_ports::{Consensus, Overview};
 use pg_formats::{Lsn, Position};
 use proto::control as wire;
+use std::time::Duration;
 
 /// Returns the cluster status according to this agent.
 pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wire::Cluster {
@@ -157,114 +158,137 @@ impl StatusInputs<'_> {
     /// Builds the status of one member from the replicated state and its last report. Fields that come from the report
     /// stay empty if the node has not reported.
     fn member(&self, node: NodeId, member: &Member) -> wire::Member {
+        let mut status = self.member_from_state(node, member);
         let report = self.report(node);
-        let age = self.overview.report_age(node);
         let pg = report.and_then(|report| report.pg.as_ref());
-        let server = pg.map(|pg| &pg.server);
-        let position = pg.and_then(PgObservation::position);
-        let standby = match server {
-            Some(Server::Standby(standby)) => Some(standby),
-            _ => None,
-        };
-        // The lag needs two current positions.
-        let primary_wal_end = self.primary_wal_end().filter(|_| !self.evidence.is_silent(node));
-        let lag_of = |standby_lsn: Option<Lsn>| {
-            primary_wal_end
-                .zip(standby_lsn)
-                .map(|(primary_wal_end, standby_lsn)| primary_wal_end.bytes_since(standby_lsn))
-        };
-        // `report.holder` is the state of the node's own lease. It is current only if it belongs to this epoch.
-        let lease = report
-            .and_then(|report| report.holder)
-            .filter(|lease| lease.epoch == self.state.epoch);
-        let fencing = report.and_then(|report| report.fencing.as_ref());
+        let age = self.overview.report_age(node);
+        status.role = MemberRole::of(member.kind, pg.map(|pg| &pg.server))
+            .name()
+            .to_owned();
+        status.role_label = self.evidence.role(node).to_owned();
+        status.state = self.member_state(node, member.kind).name().to_owned();
+        status.warnings = assessment::member_warnings(&self.assessment, node);
+        status.report_age_ms = age.map(milliseconds);
+        status.settings_applied = self.settings_applied(report, member.kind);
+        if let Some(report) = report {
+            add_agent(&mut status, report);
+            self.add_lease(&mut status, report, age.unwrap_or_default());
+        }
+        if let Some(pg) = pg {
+            add_server(&mut status, pg);
+            self.add_replication(&mut status, node, pg);
+        }
+        status
+    }
+
+    /// Returns the fields that need no report from the node.
+    fn member_from_state(&self, node: NodeId, member: &Member) -> wire::Member {
+        let state = self.state;
         // The reason why this node is not promoted automatically, if there is one.
-        let held_back = self.state.no_failover_reason(node);
+        let held_back = state.no_failover_reason(node);
         wire::Member {
             id: node.0,
             name: member.name.clone(),
             kind: member.kind.name().to_owned(),
-            role: MemberRole::of(member.kind, server).name().to_owned(),
-            role_label: self.evidence.role(node).to_owned(),
-            state: self.member_state(node, member.kind).name().to_owned(),
-            uptime_s: report.and_then(|report| report.uptime_s),
-            warnings: assessment::member_warnings(&self.assessment, node),
             // The addresses for other agents, for HTTP requests and for PostgreSQL clients.
             peer: member.peer.clone(),
             http: member.http.clone(),
             postgres: member.postgres.clone(),
-            tags: self.state.tags_of(node),
+            tags: state.tags_of(node),
             nofailover: member.kind == MemberKind::Data && held_back.is_some(),
-            maintenance: self.state.maintenance.contains(&node),
-            holder: self.state.holder == Some(node),
+            held_back: held_back.unwrap_or_default().to_owned(),
+            maintenance: state.maintenance.contains(&node),
+            maintenance_until_unix_ms: state.maintenance_until.get(&node).map(|until| until.0),
+            holder: state.holder == Some(node),
             raft_leader: self.raft_leader == Some(node),
-            voter: self.state.voters.all().contains(&node),
+            voter: state.voters.all().contains(&node),
             // Commits wait for `k` of the rule's members, so nobody is synchronous if `k` is zero.
-            in_sync_set: self
-                .state
+            in_sync_set: state
                 .sync_rule()
                 .is_some_and(|rule| rule.k > 0 && rule.members.contains(&node)),
-            // Replication progress.
-            timeline: position.map(|position| position.timeline.0),
-            lsn: position.map(|position| position.lsn.to_string()),
-            replay_lsn: standby.map(|standby| standby.replay.to_string()),
-            lag_bytes: standby.and_then(|standby| lag_of(Some(standby.position.lsn))),
-            replay_lag_bytes: standby.and_then(|standby| lag_of(Some(standby.replay))),
-            replay_age_ms: standby.and_then(|standby| standby.replay_age_ms),
-            upstream: standby
-                .and_then(|standby| standby.upstream.as_ref())
-                .map(|upstream| format!("{}:{}", upstream.host, upstream.port))
-                .unwrap_or_default(),
-            report_age_ms: age.map(milliseconds),
-            trouble: pg.and_then(|pg| pg.last_error.clone()).unwrap_or_default(),
-            pending_restart: pg.map(|pg| pg.pending_restart.clone()).unwrap_or_default(),
-            version_num: pg.map(|pg| pg.version_num).unwrap_or_default(),
-            agent_version: report
-                .map(|report| report.agent_version.clone())
-                .unwrap_or_default(),
-            // The lease time that remains now: the reported time minus the age of the report.
-            lease_left_ms: lease
-                .map(|lease| milliseconds(lease.left.saturating_sub(age.unwrap_or_default()))),
-            // Whether the node accepts writes.
-            gate_open: lease.map(|lease| lease.client_gate_open),
-            applied_index: report.map(|report| report.applied).unwrap_or_default(),
-            disks: pg
-                .map(|pg| pg.probes.disks.iter().map(disk).collect())
-                .unwrap_or_default(),
-            ailments: report.map(health_problems).unwrap_or_default(),
             // Set if an operator has fenced the node.
-            fenced: self.state.fenced.get(&node).map(|fence| wire::FenceState {
+            fenced: state.fenced.get(&node).map(|fence| wire::FenceState {
                 reason: fence.reason.clone(),
                 since_unix_ms: fence.since.0,
-            }),
-            // Three mechanisms stop a primary whose lease has expired. The watchdog resets the machine, the guard is a
-            // separate process that kills the server, and the kernel lease is a packet filter that blocks clients.
-            watchdog: report.and_then(|report| report.watchdog.as_ref()).map(watchdog),
-            guard: fencing.map(|fencing| fence_layer(&fencing.guard)),
-            kernel_lease: fencing.map(|fencing| fence_layer(&fencing.kernel_lease)),
-            // Whether the agent accepts unauthenticated clients.
-            open_port: report.and_then(|report| report.open_port),
-            // The longest delay of a lease datagram from any node since the agent started.
-            longest_silence_ms: report.and_then(|report| report.silences_ms.iter().map(|(_, ms)| *ms).max()),
-            maintenance_until_unix_ms: self.state.maintenance_until.get(&node).map(|until| until.0),
-            held_back: held_back.unwrap_or_default().to_owned(),
-            // Settings that an operator has lowered, and that take effect when the primary restarts in place.
-            lowered: pg.map(|pg| pg.lowered.clone()).unwrap_or_default(),
-            // Whether the server presents a certificate from the cluster's CA.
-            certified: pg.and_then(|pg| pg.certified),
-            // Cluster-wide PostgreSQL settings for which the node's `node.toml` has another value.
-            overridden_settings: pg.map(|pg| pg.overridden_settings.clone()).unwrap_or_default(),
-            effective_index: report.and_then(|report| Some(report.progress?.effective)),
-            ineffective_settings: pg.map(|pg| pg.ineffective_settings.clone()).unwrap_or_default(),
-            // This is false without a report, and unknown if the agent does not report its progress. Otherwise a
-            // witness always counts as up to date.
-            settings_applied: report.map_or(Some(false), |report| {
-                let current = report.progress?.settings_version >= Some(self.state.settings.version);
-                Some(current || member.kind == MemberKind::Witness)
             }),
             ..Default::default()
         }
     }
+
+    /// Returns false without a report, and `None` if the agent does not report its progress. Otherwise a witness always
+    /// counts as up to date.
+    fn settings_applied(&self, report: Option<&NodeReport>, kind: MemberKind) -> Option<bool> {
+        let Some(report) = report else {
+            return Some(false);
+        };
+        let is_current = report.progress?.settings_version >= Some(self.state.settings.version);
+        Some(is_current || kind == MemberKind::Witness)
+    }
+
+    /// Adds the state of the node's own lease (`report.holder`). It is current only if it belongs to this epoch.
+    fn add_lease(&self, status: &mut wire::Member, report: &NodeReport, report_age: Duration) {
+        if let Some(lease) = report.holder.filter(|lease| lease.epoch == self.state.epoch) {
+            status.lease_left_ms = Some(milliseconds(lease.left.saturating_sub(report_age)));
+            // Whether the node accepts writes.
+            status.gate_open = Some(lease.client_gate_open);
+        }
+    }
+
+    /// Adds the server's WAL position and, for a standby, its upstream and lag.
+    fn add_replication(&self, status: &mut wire::Member, node: NodeId, pg: &PgObservation) {
+        status.timeline = pg.position().map(|position| position.timeline.0);
+        status.lsn = pg.position().map(|position| position.lsn.to_string());
+        let Server::Standby(standby) = &pg.server else {
+            return;
+        };
+        status.replay_lsn = Some(standby.replay.to_string());
+        status.replay_age_ms = standby.replay_age_ms;
+        if let Some(upstream) = &standby.upstream {
+            status.upstream = format!("{}:{}", upstream.host, upstream.port);
+        }
+        // The lag needs two current positions.
+        if let Some(primary_wal_end) = self.primary_wal_end()
+            && !self.evidence.is_silent(node)
+        {
+            status.lag_bytes = Some(primary_wal_end.bytes_since(standby.position.lsn));
+            status.replay_lag_bytes = Some(primary_wal_end.bytes_since(standby.replay));
+        }
+    }
+}
+
+/// Adds what the node reports about its agent.
+fn add_agent(status: &mut wire::Member, report: &NodeReport) {
+    status.agent_version = report.agent_version.clone();
+    status.uptime_s = report.uptime_s;
+    status.applied_index = report.applied;
+    status.effective_index = report.progress.map(|progress| progress.effective);
+    status.ailments = health_problems(report);
+    // Three mechanisms stop a primary whose lease has expired. The watchdog resets the machine, the guard is a
+    // separate process that kills the server, and the kernel lease is a packet filter that blocks clients.
+    status.watchdog = report.watchdog.as_ref().map(watchdog);
+    if let Some(fencing) = &report.fencing {
+        status.guard = Some(fence_layer(&fencing.guard));
+        status.kernel_lease = Some(fence_layer(&fencing.kernel_lease));
+    }
+    // Whether the agent accepts unauthenticated clients.
+    status.open_port = report.open_port;
+    // The longest delay of a lease datagram from any node since the agent started.
+    status.longest_silence_ms = report.silences_ms.iter().map(|(_, ms)| *ms).max();
+}
+
+/// Adds what the node reports about its server, apart from replication.
+fn add_server(status: &mut wire::Member, pg: &PgObservation) {
+    status.version_num = pg.version_num;
+    status.trouble = pg.last_error.clone().unwrap_or_default();
+    status.disks = pg.probes.disks.iter().map(disk).collect();
+    // Whether the server presents a certificate from the cluster's CA.
+    status.certified = pg.certified;
+    status.pending_restart = pg.pending_restart.clone();
+    // Settings that an operator has lowered, and that take effect when the primary restarts in place.
+    status.lowered = pg.lowered.clone();
+    // Cluster-wide PostgreSQL settings for which the node's `node.toml` has another value.
+    status.overridden_settings = pg.overridden_settings.clone();
+    status.ineffective_settings = pg.ineffective_settings.clone();
 }
 
 /// Converts the usage of a volume. The ballast is reserved space that the agent frees when the volume is full.

@@ -63,6 +63,27 @@ impl<S> DeferredService<S> {
     pub fn install(&self, service: S) {
         let _ = self.service.set(service);
     }
+
+    /// Returns the response to a request that arrives before the service is installed.
+    fn unavailable(&self) -> Status {
+        if let Some(refusal) = &self.refusal {
+            return refusal.clone();
+        }
+        let reasons = self.waiting_for.borrow().join("; ");
+        let status = Status::unavailable(match reasons.is_empty() {
+            true => "this agent is starting up".to_owned(),
+            // The message travels in an HTTP/2 header, whose size is limited.
+            false => format!("this agent does not belong to a cluster yet: {reasons:.2000}"),
+        });
+        // The client would mistake a rejection quoted from a peer for its own authentication failure.
+        if trust::authentication_error(&status).is_some() {
+            return Status::unavailable(
+                "this agent does not belong to a cluster yet: another member rejected its \
+                 credentials; check the agent's log",
+            );
+        }
+        status
+    }
 }
 
 impl<S: NamedService> NamedService for DeferredService<S> {
@@ -86,43 +107,25 @@ where
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        match self.service.get() {
-            Some(service) => {
-                let (mut service, freshness) = (service.clone(), self.freshness.clone());
-                let path = request.uri().path().to_owned();
-                Box::pin(async move {
-                    let is_stale = match freshness {
-                        Some(freshness) => match freshness.admit(&path).await {
-                            Ok(is_current) => !is_current,
-                            Err(status) => return Ok(status.into_http()),
-                        },
-                        None => false,
-                    };
-                    let mut response = service.call(request).await?;
-                    if is_stale {
-                        let value = http::HeaderValue::from_static("true");
-                        response.headers_mut().insert(proto::STALE_METADATA, value);
-                    }
-                    Ok(response)
-                })
+        let Some(service) = self.service.get() else {
+            return Box::pin(std::future::ready(Ok(self.unavailable().into_http())));
+        };
+        let (mut service, freshness) = (service.clone(), self.freshness.clone());
+        let path = request.uri().path().to_owned();
+        Box::pin(async move {
+            let is_stale = match freshness {
+                Some(freshness) => match freshness.admit(&path).await {
+                    Ok(is_current) => !is_current,
+                    Err(status) => return Ok(status.into_http()),
+                },
+                None => false,
+            };
+            let mut response = service.call(request).await?;
+            if is_stale {
+                let value = http::HeaderValue::from_static("true");
+                response.headers_mut().insert(proto::STALE_METADATA, value);
             }
-            None => {
-                let reasons = self.waiting_for.borrow().join("; ");
-                let mut status = Status::unavailable(match reasons.is_empty() {
-                    true => "this agent is starting up".to_owned(),
-                    // The message travels in an HTTP/2 header, whose size is limited.
-                    false => format!("this agent does not belong to a cluster yet: {reasons:.2000}"),
-                });
-                // The client would mistake a rejection quoted from a peer for its own authentication failure.
-                if trust::authentication_error(&status).is_some() {
-                    status = Status::unavailable(
-                        "this agent does not belong to a cluster yet: another member rejected its \
-                         credentials; check the agent's log",
-                    );
-                }
-                let status = self.refusal.clone().unwrap_or(status);
-                Box::pin(std::future::ready(Ok(status.into_http())))
-            }
-        }
+            Ok(response)
+        })
     }
 }

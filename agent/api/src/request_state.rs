@@ -30,22 +30,17 @@ pub struct AuditDetail(pub String);
 impl AuditDetail {
     /// Describes a replicated command as JSON, without passwords.
     pub fn command(command: &Command) -> AuditDetail {
-        match serde_json::to_value(command) {
-            Ok(mut value) => {
-                strip_passwords(&mut value);
-                let Value::Object(mut fields) = value else {
-                    return AuditDetail(String::new());
-                };
-                // The audit record already has the method name and the time.
-                // `do` is the JSON field that names the command.
-                let is_redundant = |name: &str| matches!(name, "do" | "request" | "at");
-                fields.retain(|name, value| !is_redundant(name) && !value.is_null());
-                match fields.is_empty() {
-                    true => AuditDetail(String::new()),
-                    false => AuditDetail(Value::Object(fields).to_string()),
-                }
-            }
-            Err(_) => AuditDetail(String::new()),
+        let mut value = serde_json::to_value(command).unwrap_or_default();
+        strip_passwords(&mut value);
+        let Value::Object(mut fields) = value else {
+            return AuditDetail(String::new());
+        };
+        // The audit record already has the method name and the time. `do` is the JSON field that names the command.
+        let is_redundant = |name: &str| matches!(name, "do" | "request" | "at");
+        fields.retain(|name, value| !is_redundant(name) && !value.is_null());
+        match fields.is_empty() {
+            true => AuditDetail(String::new()),
+            false => AuditDetail(Value::Object(fields).to_string()),
         }
     }
 
@@ -90,6 +85,20 @@ fn strip_passwords(value: &mut Value) {
     }
 }
 
+/// The rate limit of one client, as a token bucket.
+struct Bucket {
+    tokens: f64,
+    updated_at: Instant,
+}
+
+impl Bucket {
+    /// Returns the tokens that are available at `now`, including those added since the last update.
+    fn tokens_at(&self, now: Instant) -> f64 {
+        let elapsed = now.saturating_duration_since(self.updated_at).as_secs_f64();
+        (self.tokens + elapsed * RATE_PER_SECOND).min(RATE_BURST)
+    }
+}
+
 /// State shared by all API requests.
 pub struct RequestState {
     pub(super) log: AuditLog,
@@ -98,8 +107,8 @@ pub struct RequestState {
     secret_file: Option<PathBuf>,
     /// The issued and revoked user credentials.
     accesses: Mutex<CredentialRegistry>,
-    /// The token bucket of each client: remaining tokens and the time of the last update.
-    buckets: Mutex<BTreeMap<String, (f64, Instant)>>,
+    /// By client identity.
+    buckets: Mutex<BTreeMap<String, Bucket>>,
 }
 
 impl RequestState {
@@ -180,17 +189,22 @@ impl RequestState {
     #[must_use]
     pub fn try_acquire_token(&self, identity: &ClientIdentity, now: Instant) -> bool {
         let mut buckets = self.buckets.lock();
-        let refilled = |(buckets, at): (f64, Instant)| {
-            let since = now.saturating_duration_since(at).as_secs_f64();
-            (buckets + since * RATE_PER_SECOND).min(RATE_BURST)
-        };
         if buckets.len() >= MAX_TRACKED_CLIENTS {
-            buckets.retain(|_, bucket| refilled(*bucket) < RATE_BURST);
+            buckets.retain(|_, bucket| bucket.tokens_at(now) < RATE_BURST);
         }
         let client = identity.to_string();
-        let tokens = buckets.get(&client).copied().map_or(RATE_BURST, refilled);
-        let allowed = tokens >= 1.0;
-        buckets.insert(client, (if allowed { tokens - 1.0 } else { tokens }, now));
+        let available = buckets
+            .get(&client)
+            .map_or(RATE_BURST, |bucket| bucket.tokens_at(now));
+        let allowed = available >= 1.0;
+        let tokens = if allowed { available - 1.0 } else { available };
+        buckets.insert(
+            client,
+            Bucket {
+                tokens,
+                updated_at: now,
+            },
+        );
         allowed
     }
 }

@@ -28,19 +28,24 @@ pub fn is_revoked(registry: &CredentialRegistry, caller: &Caller) -> bool {
     if caller.role == Role::Joiner && join_token::is_name(name) {
         return is_revoked_token(registry, name);
     }
-    let mut revocations = registry.revoked.iter();
-    revocations.any(|(revoked_name, revoked_at)| {
-        let mut grants = registry.granted.iter();
-        // `granted_ms` is the issue time that pgctl records in its own certificates. It is zero for an external CA's.
-        let is_external_and_registered_again = caller.granted_ms == 0
-            && caller.not_before_ms.is_some_and(|start| start > revoked_at.0)
-            && grants.any(|(granted_name, grant)| {
-                granted_name.eq_ignore_ascii_case(name) && grant.at > *revoked_at
-            });
+    registry.revoked.iter().any(|(revoked_name, revoked_at)| {
         revoked_name.eq_ignore_ascii_case(name)
             && caller.granted_ms <= revoked_at.0
-            && !is_external_and_registered_again
+            && !is_reinstated(registry, caller, name, *revoked_at)
     })
+}
+
+/// Returns whether the caller has a certificate of an external CA that is newer than the revocation of `name`, and that
+/// name has been registered again.
+fn is_reinstated(registry: &CredentialRegistry, caller: &Caller, name: &str, revoked_at: WallTime) -> bool {
+    // `granted_ms` is the issue time that pgctl records in its own certificates. It is zero for an external CA's.
+    let is_external = caller.granted_ms == 0;
+    let is_renewed = caller.not_before_ms.is_some_and(|start| start > revoked_at.0);
+    let mut grants = registry.granted.iter();
+    is_external
+        && is_renewed
+        && grants
+            .any(|(granted_name, grant)| granted_name.eq_ignore_ascii_case(name) && grant.at > revoked_at)
 }
 
 /// Returns whether `name` is a revoked join token. The issuer's clock is irrelevant: a token's name is never reused,

@@ -189,10 +189,25 @@ pub(super) fn check_report(
     }
 }
 
-/// The names of the nodes that report a watchdog. The key is the watchdog's timeout in seconds, and whether the node
-/// requires the watchdog in order to be promoted.
+/// How a node's watchdog is configured.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct WatchdogConfig {
+    timeout_s: u64,
+    /// Whether the node requires the watchdog in order to be promoted.
+    required: bool,
+}
+
+/// The result of one timing constraint, for the nodes that have the same watchdog configuration.
+struct WatchdogCheck {
+    required: bool,
+    /// The comma-separated names of the nodes.
+    nodes: String,
+    check: TimingCheck,
+}
+
+/// The names of the nodes that report a watchdog, by its configuration.
 #[derive(Debug, Default)]
-pub(super) struct Watchdogs(BTreeMap<(u64, bool), Vec<String>>);
+pub(super) struct Watchdogs(BTreeMap<WatchdogConfig, Vec<String>>);
 
 impl Watchdogs {
     /// Collects the watchdogs from the latest reports.
@@ -200,28 +215,36 @@ impl Watchdogs {
         let mut watchdogs = Watchdogs::default();
         for (node, (_, report)) in &view.reports {
             if let Some(watchdog) = &report.watchdog {
-                let nodes = watchdogs
-                    .0
-                    .entry((watchdog.timeout_s, watchdog.required))
-                    .or_default();
+                let config = WatchdogConfig {
+                    timeout_s: watchdog.timeout_s,
+                    required: watchdog.required,
+                };
+                let nodes = watchdogs.0.entry(config).or_default();
                 nodes.push(state.name_of(*node));
             }
         }
         watchdogs
     }
 
-    /// Evaluates the watchdog constraints for `timing`. Each item has whether the watchdog is required, the
-    /// comma-separated names of its nodes, and the result of one constraint.
-    fn evaluate<'a>(&'a self, timing: &'a Timing) -> impl Iterator<Item = (bool, String, TimingCheck)> + 'a {
-        self.0.iter().flat_map(|((timeout_s, required), nodes)| {
-            let checks = timing.watchdog_check(*timeout_s).into_iter();
-            checks.map(|check| (*required, nodes.join(", "), check))
-        })
+    /// Evaluates the watchdog constraints for `timing`.
+    fn evaluate(&self, timing: &Timing) -> Vec<WatchdogCheck> {
+        let mut checks = Vec::new();
+        for (config, nodes) in &self.0 {
+            for check in timing.watchdog_check(config.timeout_s) {
+                checks.push(WatchdogCheck {
+                    required: config.required,
+                    nodes: nodes.join(", "),
+                    check,
+                });
+            }
+        }
+        checks
     }
 
     /// Returns the results of all watchdog constraints for display, each labeled with its nodes.
     fn checks(&self, timing: &Timing) -> Vec<wire::TimingCheck> {
-        let checks = self.evaluate(timing).map(|(_, nodes, check)| wire::TimingCheck {
+        let results = self.evaluate(timing).into_iter();
+        let checks = results.map(|WatchdogCheck { nodes, check, .. }| wire::TimingCheck {
             rule: format!("watchdog of {nodes}: {}", check.rule),
             arithmetic: check.arithmetic,
             holds: check.holds,
@@ -234,8 +257,9 @@ impl Watchdogs {
     fn problems(&self, timing: &Timing) -> Vec<String> {
         let broken = self
             .evaluate(timing)
-            .filter(|(required, _, check)| *required && !check.holds);
-        let messages = broken.map(|(_, nodes, check)| {
+            .into_iter()
+            .filter(|it| it.required && !it.check.holds);
+        let messages = broken.map(|WatchdogCheck { nodes, check, .. }| {
             format!(
                 "lease timing does not fit the watchdog required by {nodes}: {} ({}); raise \
                  timing.promise_ms, or lower fencing.watchdog_timeout_s there",

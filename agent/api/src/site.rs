@@ -11,12 +11,13 @@
 use super::control_service::ControlService;
 use super::errors::{conflict, from_propose_error, invalid};
 use super::validate_request::previous_result;
+use agent_ports::Overview;
 use agent_ports::source_conninfo;
 use agent_ports::wall_time;
 
 use agent_core::cluster::{ClusterState, Command, SiteCommand, SitePhase, SourceSite, TARGET_MAX_AGE};
 use agent_core::ids::{NodeId, RequestId};
-use agent_core::site_handover::{self, Obstacle};
+use agent_core::site_handover::{self, Obstacle, RemoteServer};
 use agent_core::view::{ClusterView, Server, StandbyView};
 use pg_formats::Position;
 use proto::control as wire;
@@ -101,40 +102,15 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
         let outcome = state.clone().apply(&promotion);
         return outcome.map(drop).map_err(|it| from_propose_error(it.into()));
     };
-    // Probe the other site's servers. If they may only be suspended or restarting, give them time to return. That
-    // site's `suspend_s` cannot be queried, so this node's stands in for it.
-    let deadline = Instant::now() + service.server.suspension_time().max(DEFAULT_SUSPENSION) + RESTART_GRACE;
-    let remote_servers = loop {
-        let remote_servers = service.server.probe_site(following.site.clone()).await;
-        if !site_handover::may_be_restarting(&remote_servers) || Instant::now() >= deadline {
-            break remote_servers;
-        }
-        tokio::time::sleep(POLL).await;
-    };
+    let remote_servers = probe_until_settled(service, &following.site).await;
     let view = service.overview.view();
-    // Find `ours`, the WAL position of the node of this cluster that would be promoted.
-    let is_running = |node| {
-        service
-            .overview
-            .report_age(node)
-            .is_some_and(|age| age <= TARGET_MAX_AGE)
+    let local = LocalSite {
+        state,
+        view: &view,
+        overview: service.overview.as_ref(),
     };
-    let positions = || {
-        state
-            .data_members()
-            .filter_map(|(node, _)| Some((position(&view, node)?, node)))
-    };
-    let candidates = positions().filter(|(_, node)| {
-        let excluded = state.fenced.contains_key(node) || state.maintenance.contains(node);
-        is_running(*node) && !excluded
-    });
-    // Prefer the most advanced node that may be promoted automatically (it has no `no_failover_reason`). If tags
-    // exclude all nodes, fall back to the node that streams from the other site, as the actual promotion does.
-    let best = candidates
-        .filter(|(_, node)| state.no_failover_reason(*node).is_none() || state.creator == Some(*node))
-        .max_by_key(|(at, node)| (state.no_failover_reason(*node).is_none(), *at));
     // The comparison needs both a candidate here and a probe result from the other site.
-    let Some((ours, _)) = best.filter(|_| !remote_servers.is_empty()) else {
+    let Some(ours) = local.candidate_position().filter(|_| !remote_servers.is_empty()) else {
         return Err(conflict(
             "site-not-ready",
             "could not compare the two sites: no eligible node of this cluster has a running standby and a current agent",
@@ -143,30 +119,104 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
     };
     // The other site must neither accept writes nor be further ahead. An active stream from it counts as a running
     // primary there.
-    let mut verdict = site_handover::may_promote(system_id, ours, &remote_servers);
-    if state.creator.is_some_and(is_running) && receiving_standby(state, &view).is_some_and(is_streaming) {
-        verdict = Err(Obstacle::Primary(following.site.to_string()));
+    if local.streams_from_other_site() {
+        return Err(promotion_refusal(Obstacle::Primary(following.site.to_string())));
     }
-    // No other local node may be further ahead. `and` keeps an obstacle that was found earlier.
-    if let Some((theirs, node)) = positions()
-        .max()
-        .filter(|(at, _)| site_handover::is_behind(ours, *at))
-    {
-        let server = format!("node \"{}\"", state.name_of(node));
-        verdict = verdict.and(Err(Obstacle::MissingWal { server, theirs, ours }));
+    site_handover::may_promote(system_id, ours, &remote_servers).map_err(promotion_refusal)?;
+    local.require_none_ahead(ours).map_err(promotion_refusal)?;
+    local.require_known_positions().map_err(promotion_refusal)
+}
+
+/// Probes the other site's servers. If they may only be suspended or restarting, gives them time to return.
+async fn probe_until_settled(service: &ControlService, site: &SourceSite) -> Vec<RemoteServer> {
+    // That site's `suspend_s` cannot be queried, so this node's stands in for it.
+    let deadline = Instant::now() + service.server.suspension_time().max(DEFAULT_SUSPENSION) + RESTART_GRACE;
+    loop {
+        let remote_servers = service.server.probe_site(site.clone()).await;
+        if !site_handover::may_be_restarting(&remote_servers) || Instant::now() >= deadline {
+            return remote_servers;
+        }
+        tokio::time::sleep(POLL).await;
     }
-    // A running node whose position is unknown may have WAL that the promotion would lose. A node whose WAL is known to
-    // have `diverged` from the cluster's history is ignored.
-    for (node, _) in state.data_members() {
-        let pg = view.reports.get(&node).and_then(|(_, report)| report.pg.as_ref());
-        let position_is_unknown =
-            pg.is_none_or(|pg| pg.diverged.is_none() && site_handover::has_unknown_wal(&pg.server));
-        if position_is_unknown && is_running(node) {
-            verdict = verdict.and(Err(Obstacle::UnknownPosition(state.name_of(node))));
+}
+
+/// What this agent knows about the nodes of its own standby cluster.
+struct LocalSite<'a> {
+    state: &'a ClusterState,
+    view: &'a ClusterView,
+    overview: &'a dyn Overview,
+}
+
+impl LocalSite<'_> {
+    fn is_running(&self, node: NodeId) -> bool {
+        self.overview
+            .report_age(node)
+            .is_some_and(|age| age <= TARGET_MAX_AGE)
+    }
+
+    fn streams_from_other_site(&self) -> bool {
+        self.state.creator.is_some_and(|node| self.is_running(node))
+            && receiving_standby(self.state, self.view).is_some_and(is_streaming)
+    }
+
+    /// Lists the data nodes whose WAL position is known.
+    fn positions(&self) -> Vec<(Position, NodeId)> {
+        let members = self.state.data_members();
+        members
+            .filter_map(|(node, _)| Some((position(self.view, node)?, node)))
+            .collect()
+    }
+
+    /// Returns the WAL position of the node that would be promoted: the most advanced one that may be promoted
+    /// automatically. If tags exclude all nodes, it is the node that streams from the other site, as in the actual
+    /// promotion.
+    fn candidate_position(&self) -> Option<Position> {
+        let state = self.state;
+        let mut candidates = self.positions();
+        candidates.retain(|(_, node)| {
+            let is_excluded = state.fenced.contains_key(node) || state.maintenance.contains(node);
+            self.is_running(*node) && !is_excluded
+        });
+        let promotable = candidates
+            .iter()
+            .filter(|(_, node)| state.no_failover_reason(*node).is_none());
+        let receiving = candidates.iter().find(|(_, node)| state.creator == Some(*node));
+        promotable.max().or(receiving).map(|(at, _)| *at)
+    }
+
+    /// Fails if another local node is further ahead than `ours`.
+    fn require_none_ahead(&self, ours: Position) -> Result<(), Obstacle> {
+        match self.positions().into_iter().max() {
+            Some((theirs, node)) if site_handover::is_behind(ours, theirs) => {
+                let server = format!("node \"{}\"", self.state.name_of(node));
+                Err(Obstacle::MissingWal { server, theirs, ours })
+            }
+            _ => Ok(()),
         }
     }
-    // Turn the obstacle into an error with a hint.
-    verdict.map_err(|obstacle| match obstacle {
+
+    /// Fails if a running node's position is unknown, because it may have WAL that the promotion would lose. A node
+    /// whose WAL is known to have `diverged` from the cluster's history is ignored.
+    fn require_known_positions(&self) -> Result<(), Obstacle> {
+        for (node, _) in self.state.data_members() {
+            let pg = self
+                .view
+                .reports
+                .get(&node)
+                .and_then(|(_, report)| report.pg.as_ref());
+            let position_is_unknown =
+                pg.is_none_or(|pg| pg.diverged.is_none() && site_handover::has_unknown_wal(&pg.server));
+            if position_is_unknown && self.is_running(node) {
+                return Err(Obstacle::UnknownPosition(self.state.name_of(node)));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Turns an obstacle to the promotion into an error with a hint.
+fn promotion_refusal(obstacle: Obstacle) -> Status {
+    match obstacle {
         Obstacle::UnknownPosition(_) => conflict(
             "site-not-ready",
             obstacle.to_string(),
@@ -186,7 +236,7 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
             "Run \"pgctl site follow\" on the other cluster, or stop its agents and servers. \
              To accept two primaries, use --force.",
         ),
-    })
+    }
 }
 
 /// Runs before the primary stops to follow `site`. Fails unless that site is keeping up or has already been promoted.

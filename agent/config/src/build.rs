@@ -2,8 +2,8 @@
 //!
 //! Most functions read the section or key that they are named after. They record each problem in the `Reader` and
 //! continue, so that the operator sees all problems at once. `None` means that a value is absent, or that a problem was
-//! recorded. `path(reader, key, true)` reads a required path, and `false` makes it optional. `listen` is the address to
-//! bind, and `advertise` the one at which others reach it. A *witness* is a member without PostgreSQL.
+//! recorded. `listen` is the address to bind, and `advertise` the one at which others reach it.
+//! A *witness* is a member without PostgreSQL.
 
 use super::addresses::{Advertise, address_unless_wildcard, advertise, http, listen, peer};
 use super::model::{Cluster, ClusterMember, Log, LogFormat, Node, NodeConfig, Postgres, Security};
@@ -45,7 +45,7 @@ pub(super) fn build(reader: &mut Reader) -> Option<(NodeConfig, Vec<String>)> {
     let is_unlisted = own_member.is_none() && node.is_some() && cluster.is_some();
     let peer = peer(reader, own_member.as_ref(), is_unlisted);
     let http = http(reader, peer.as_ref());
-    let files = ["http.certificate", "http.key"].map(|key| (key, path(reader, key, false)));
+    let files = ["http.certificate", "http.key"].map(|key| (key, optional_path(reader, key)));
     let http_tls = all_or_none(reader, files);
     let security = security(reader);
     let fencing = super::fencing::fencing(reader);
@@ -91,7 +91,7 @@ fn node(reader: &mut Reader) -> Option<Node> {
     if name.take_if(|name| !is_node_name(name)).is_some() {
         reader.reject_value("node.name");
     }
-    let state_dir = path(reader, "node.state_dir", true);
+    let state_dir = required_path(reader, "node.state_dir");
     let tags = reader.table("node.tags").into_iter().map(normalize_tag).collect();
     let nofailover = reader.boolean("node.nofailover");
     Some(Node {
@@ -249,7 +249,7 @@ fn check_members(reader: &mut Reader, members: &[ClusterMember]) {
 }
 
 fn security(reader: &mut Reader) -> Security {
-    let secret_file = path(reader, "security.secret_file", false);
+    let secret_file = optional_path(reader, "security.secret_file");
     let plaintext = match reader.text("security.plaintext").as_deref() {
         None | Some("refused") => false,
         Some("accepted") => true,
@@ -259,7 +259,7 @@ fn security(reader: &mut Reader) -> Security {
         }
     };
     let keys = ["security.ca", "security.certificate", "security.key"];
-    let files = keys.map(|key| (key, path(reader, key, false)));
+    let files = keys.map(|key| (key, optional_path(reader, key)));
     if secret_file.is_some() && files.iter().any(|(_, file)| file.is_some()) {
         reader.add_problem("security.ca", "cannot be combined with security.secret_file");
     }
@@ -289,8 +289,8 @@ fn all_or_none<const N: usize>(
 }
 
 fn postgres(reader: &mut Reader) -> Option<Postgres> {
-    let data_dir = path(reader, "postgres.data_dir", true);
-    let bin_dir = path(reader, "postgres.bin_dir", false);
+    let data_dir = required_path(reader, "postgres.data_dir");
+    let bin_dir = optional_path(reader, "postgres.bin_dir");
     let listen = listen(reader, "postgres.listen", defaults::POSTGRES_PORT);
     let advertise = postgres_advertise(reader, listen);
     let socket_dir = socket_dir(reader);
@@ -303,8 +303,8 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
     let hba = hba(reader);
     let parameters = parameters(reader);
     let tablespace_map = tablespace_map(reader);
-    let wal_dir = path(reader, "postgres.wal_dir", false);
-    let environment_file = path(reader, "postgres.environment_file", false);
+    let wal_dir = optional_path(reader, "postgres.wal_dir");
+    let environment_file = optional_path(reader, "postgres.environment_file");
     let (initdb_options, log_max_bytes) = (server::initdb_options(reader), server::log_max_bytes(reader));
     Some(Postgres {
         data_dir: data_dir?,
@@ -346,7 +346,7 @@ fn postgres_advertise(reader: &mut Reader, listen: Option<SocketAddr>) -> Option
 
 fn socket_dir(reader: &mut Reader) -> PathBuf {
     let socket_dir =
-        path(reader, "postgres.socket_dir", false).unwrap_or_else(|| PathBuf::from(defaults::SOCKET_DIR));
+        optional_path(reader, "postgres.socket_dir").unwrap_or_else(|| PathBuf::from(defaults::SOCKET_DIR));
     if socket_dir.as_os_str().len() + SOCKET_NAME_LEN > SOCKET_PATH_MAX {
         let max_len = SOCKET_PATH_MAX - SOCKET_NAME_LEN;
         reader.add_problem(
@@ -516,17 +516,21 @@ fn log(reader: &mut Reader) -> Option<Log> {
     })
 }
 
-/// Reads and validates an absolute path. If it is `required`, a missing key is a problem too.
-pub(super) fn path(reader: &mut Reader, key: &str, required: bool) -> Option<PathBuf> {
-    let text = if required {
-        reader.required(key)
-    } else {
-        reader.text(key)
-    }?;
-    let path = PathBuf::from(&text);
-    let has_parent_component = path
-        .components()
-        .any(|part| part == std::path::Component::ParentDir);
+/// Reads an absolute path. A missing key is a problem too.
+fn required_path(reader: &mut Reader, key: &str) -> Option<PathBuf> {
+    let text = reader.required(key)?;
+    validate_path(reader, key, &text)
+}
+
+/// Reads an absolute path, if the key is set.
+pub(super) fn optional_path(reader: &mut Reader, key: &str) -> Option<PathBuf> {
+    let text = reader.text(key)?;
+    validate_path(reader, key, &text)
+}
+
+fn validate_path(reader: &mut Reader, key: &str, text: &str) -> Option<PathBuf> {
+    let path = PathBuf::from(text);
+    let has_parent_component = path.components().any(|part| part == Component::ParentDir);
     if !path.is_absolute() || has_parent_component || text.contains(['\n', '\0', '\'']) {
         reader.add_problem(
             key,

@@ -86,21 +86,7 @@ fn check_ports(reader: &mut Reader, config: &NodeConfig) {
 
 /// Returns warnings for settings that are valid but probably unintended.
 pub(super) fn warnings(config: &NodeConfig) -> Vec<String> {
-    let mut warnings = Vec::new();
-    let members = &config.cluster.members;
-    let data_nodes = members.iter().filter(|member| !member.witness).count();
-    // With `join_only`, the list only names agents to contact, and says nothing about the cluster's size.
-    let bootstraps = !config.cluster.join_only;
-    if bootstraps && members.len().is_multiple_of(2) {
-        warnings.push(format!(
-            "{} members tolerate no more failures than {}; add a witness or remove a member",
-            members.len(),
-            members.len() - 1
-        ));
-    }
-    if bootstraps && data_nodes < 2 && members.iter().any(|member| member.name == config.node.name) {
-        warnings.push("only one member runs PostgreSQL, so failover is not possible".to_owned());
-    }
+    let mut warnings = cluster_size_warnings(config);
     if config
         .postgres
         .as_ref()
@@ -108,57 +94,99 @@ pub(super) fn warnings(config: &NodeConfig) -> Vec<String> {
     {
         warnings.push(
             "postgres.hba is empty: only local clients can connect, unless the cluster setting \
-         postgres.hba allows others"
+             postgres.hba allows others"
                 .to_owned(),
         );
     }
+    warnings.extend(authentication_warning(config));
+    warnings.extend(virtual_ip_warning(config));
+    warnings.extend(watchdog_warnings(config));
+    if !is_listed(config) {
+        warnings.push(format!(
+            "node \"{}\" is not in cluster.members and waits to join until you run \"pgctl member add \
+             {}\"",
+            config.node.name, config.node.name
+        ));
+    }
+    warnings
+}
+
+/// Returns whether this node is in `cluster.members`.
+fn is_listed(config: &NodeConfig) -> bool {
+    let mut members = config.cluster.members.iter();
+    members.any(|member| member.name == config.node.name)
+}
+
+fn cluster_size_warnings(config: &NodeConfig) -> Vec<String> {
+    let mut warnings = Vec::new();
+    // With `join_only`, the list only names agents to contact, and says nothing about the cluster's size.
+    if config.cluster.join_only {
+        return warnings;
+    }
+    let members = &config.cluster.members;
+    if members.len().is_multiple_of(2) {
+        warnings.push(format!(
+            "{} members tolerate no more failures than {}; add a witness or remove a member",
+            members.len(),
+            members.len() - 1
+        ));
+    }
+    let data_nodes = members.iter().filter(|member| !member.witness).count();
+    if data_nodes < 2 && is_listed(config) {
+        warnings.push("only one member runs PostgreSQL, so failover is not possible".to_owned());
+    }
+    warnings
+}
+
+fn authentication_warning(config: &NodeConfig) -> Option<String> {
     match &config.security {
         Security {
             secret_file: None,
             pki: None,
             ..
-        } => warnings.push(format!(
+        } => Some(format!(
             "authentication is disabled on {}: any client that reaches this port has full control of \
              the cluster and its data; create a secret with \"pgctl secret new\" and set \
              security.secret_file (see docs/security.md)",
             config.peer.listen
         )),
-        Security { plaintext: true, .. } => warnings.push(format!(
+        Security { plaintext: true, .. } => Some(format!(
             "unauthenticated clients are still accepted on {}; remove security.plaintext once every \
              agent has the secret",
             config.peer.listen
         )),
-        Security { .. } => {}
+        Security { .. } => None,
     }
-    if let (Some(addresses), Some(postgres)) = (&config.addresses, &config.postgres)
-        && !postgres.listen.ip().is_unspecified()
-    {
+}
+
+fn virtual_ip_warning(config: &NodeConfig) -> Option<String> {
+    let addresses = config.addresses.as_ref()?;
+    let listen = config.postgres.as_ref()?.listen;
+    if listen.ip().is_unspecified() {
+        return None;
+    }
+    Some(format!(
+        "PostgreSQL listens only on {listen} and is unreachable at virtual IP {addresses}; set \
+         postgres.listen = \"0.0.0.0:{}\" and set postgres.advertise to this node's address",
+        listen.port()
+    ))
+}
+
+/// The watchdog resets the machine of a hung primary, and its timeout must fit the timing of the primary's lease.
+fn watchdog_warnings(config: &NodeConfig) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if config.fencing.watchdog == FencePolicy::Off {
+        return warnings;
+    }
+    let checks = config
+        .bootstrap
+        .timing
+        .watchdog_check(config.fencing.watchdog_timeout_s);
+    for check in checks.into_iter().filter(|check| !check.holds) {
+        // `arithmetic` shows the inequality that does not hold.
         warnings.push(format!(
-            "PostgreSQL listens only on {} and is unreachable at virtual IP {addresses}; set \
-             postgres.listen = \"0.0.0.0:{}\" and set postgres.advertise to this node's address",
-            postgres.listen,
-            postgres.listen.port()
-        ));
-    }
-    // The watchdog resets the machine of a hung primary, and its timeout must fit the timing of the primary's lease.
-    // `arithmetic` shows the inequality that does not hold.
-    if config.fencing.watchdog != FencePolicy::Off {
-        let checks = config
-            .bootstrap
-            .timing
-            .watchdog_check(config.fencing.watchdog_timeout_s);
-        for check in checks.into_iter().filter(|check| !check.holds) {
-            warnings.push(format!(
-                "the watchdog cannot be armed with the lease timing in [bootstrap]: {}: {}",
-                check.rule, check.arithmetic
-            ));
-        }
-    }
-    if !members.iter().any(|member| member.name == config.node.name) {
-        warnings.push(format!(
-            "node \"{}\" is not in cluster.members and waits to join until you run \"pgctl member add \
-             {}\"",
-            config.node.name, config.node.name
+            "the watchdog cannot be armed with the lease timing in [bootstrap]: {}: {}",
+            check.rule, check.arithmetic
         ));
     }
     warnings

@@ -35,8 +35,7 @@ const MAX_DELAY_S: u64 = 60;
 pub(super) fn fencing(reader: &mut Reader) -> Fencing {
     let kernel_lease = policy(reader, "fencing.kernel_lease").unwrap_or(FencePolicy::Automatic);
     let watchdog = policy(reader, "fencing.watchdog").unwrap_or(FencePolicy::Off);
-    let is_required = false;
-    let watchdog_device = super::build::path(reader, "fencing.watchdog_device", is_required)
+    let watchdog_device = super::build::optional_path(reader, "fencing.watchdog_device")
         .unwrap_or_else(|| PathBuf::from("/dev/watchdog"));
     Fencing {
         kernel_lease,

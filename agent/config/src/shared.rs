@@ -160,18 +160,7 @@ fn comparable_parts(key: &str, value: Value, members: &[&str]) -> Vec<(String, S
             .filter(|(name, _)| !MACHINE_PARAMETERS.contains(&name.as_str()))
             .map(|(name, value)| (format!("{key}.{name}"), value.to_string()))
             .collect(),
-        ("archive.repositories", Value::Array(repositories)) => repositories
-            .iter()
-            .flat_map(|repository| {
-                REPOSITORY_FIELDS.into_iter().filter_map(move |field| {
-                    let name = repository.get("name")?.as_str()?;
-                    Some((
-                        format!("{key}.{name}.{field}"),
-                        repository.get(field)?.to_string(),
-                    ))
-                })
-            })
-            .collect(),
+        ("archive.repositories", Value::Array(repositories)) => repository_parts(key, &repositories),
         ("postgres.hba", Value::Array(lines)) => {
             let lines = lines.iter().filter_map(Value::as_str);
             let mut entries: Vec<String> = lines.map(|line| canonical_hba_entry(line, members)).collect();
@@ -188,6 +177,22 @@ fn comparable_parts(key: &str, value: Value, members: &[&str]) -> Vec<(String, S
         }
         (_, value) => whole(value.to_string()),
     }
+}
+
+/// Returns one part for each compared field of each repository.
+fn repository_parts(key: &str, repositories: &[Value]) -> Vec<(String, String)> {
+    let mut parts = Vec::new();
+    for repository in repositories {
+        let Some(name) = repository.get("name").and_then(Value::as_str) else {
+            continue;
+        };
+        for field in REPOSITORY_FIELDS {
+            if let Some(value) = repository.get(field) {
+                parts.push((format!("{key}.{name}.{field}"), value.to_string()));
+            }
+        }
+    }
+    parts
 }
 
 /// Removes comments and spacing. Entries for single members count as equal, because a node may list its own address or

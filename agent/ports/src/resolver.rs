@@ -42,13 +42,20 @@ struct Shared {
 #[derive(Default)]
 struct Entry {
     addresses: Vec<SocketAddr>,
-    /// The start and end time of the latest completed lookup.
-    last: Option<(Instant, Instant)>,
+    /// The latest completed lookup.
+    last: Option<Lookup>,
     /// The start times of the lookups in progress.
     in_progress: Vec<Instant>,
     /// When the current series of failures began.
     failing_since: Option<Instant>,
     warned: bool,
+}
+
+/// The times of a completed lookup.
+#[derive(Clone, Copy)]
+struct Lookup {
+    started: Instant,
+    finished: Instant,
 }
 
 /// The resolver of the operating system.
@@ -148,12 +155,43 @@ impl AddressCache {
 
 impl Entry {
     fn is_due(&self, max_age: Duration, now: Instant) -> bool {
-        let stale = self.last.is_none_or(|(_, finished)| now - finished >= max_age);
+        let stale = self.last.is_none_or(|last| now - last.finished >= max_age);
         let recent_lookup = self
             .in_progress
             .iter()
             .any(|started_at| now - *started_at < LOOKUP_TIMEOUT);
         stale && !recent_lookup && self.in_progress.len() < MAX_LOOKUPS_PER_NAME
+    }
+
+    fn record_addresses(&mut self, name: &str, mut found: Vec<SocketAddr>) {
+        found.truncate(MAX_ADDRESSES);
+        if self.addresses != found && !self.addresses.is_empty() {
+            tracing::info!(
+                name,
+                before = format_addresses(&self.addresses),
+                now = format_addresses(&found),
+                "host name resolves to a new address"
+            );
+        }
+        self.failing_since = None;
+        self.warned = false;
+        self.addresses = found;
+    }
+
+    /// Warns once per series of failures. Keeps the previous addresses, which are better than none.
+    fn record_failure(&mut self, name: &str, error: &io::Error) {
+        if self.warned {
+            return;
+        }
+        let since = *self.failing_since.get_or_insert_with(Instant::now);
+        if !self.addresses.is_empty() || since.elapsed() >= WARN_AFTER {
+            self.warned = true;
+            tracing::warn!(
+                name, %error, used = format_addresses(&self.addresses),
+                "could not resolve the host name of an agent, using its last known address if \
+                 any; check the DNS record"
+            );
+        }
     }
 }
 
@@ -166,7 +204,7 @@ impl Shared {
     fn is_current(&self, name: &str, started_at: Instant) -> bool {
         let entries = self.lock();
         let last = entries.get(name).and_then(|entry| entry.last);
-        last.is_some_and(|(_, finished)| finished + CONNECT_MAX_AGE >= started_at)
+        last.is_some_and(|last| last.finished + CONNECT_MAX_AGE >= started_at)
     }
 
     fn store_result(&self, name: &str, started_at: Instant, found: io::Result<Vec<SocketAddr>>) {
@@ -176,40 +214,17 @@ impl Shared {
         };
         entry.in_progress.retain(|other| *other != started_at);
         // A hung lookup may finish after one that started later.
-        if entry.last.is_none_or(|(newest, _)| started_at >= newest) {
-            entry.last = Some((started_at, Instant::now()));
-            let found = found.and_then(|found| match found.is_empty() {
-                true => Err(io::Error::other("host name has no address")),
-                false => Ok(found),
+        if entry.last.is_none_or(|last| started_at >= last.started) {
+            entry.last = Some(Lookup {
+                started: started_at,
+                finished: Instant::now(),
             });
             match found {
-                Ok(mut found) => {
-                    found.truncate(MAX_ADDRESSES);
-                    if entry.addresses != found && !entry.addresses.is_empty() {
-                        tracing::info!(
-                            name,
-                            before = format_addresses(&entry.addresses),
-                            now = format_addresses(&found),
-                            "host name resolves to a new address"
-                        );
-                    }
-                    entry.failing_since = None;
-                    entry.warned = false;
-                    entry.addresses = found;
+                Ok(found) if found.is_empty() => {
+                    entry.record_failure(name, &io::Error::other("host name has no address"))
                 }
-                // Keep the previous addresses, which are better than none.
-                Err(error) if !entry.warned => {
-                    let since = *entry.failing_since.get_or_insert_with(Instant::now);
-                    if !entry.addresses.is_empty() || since.elapsed() >= WARN_AFTER {
-                        entry.warned = true;
-                        tracing::warn!(
-                            name, %error, used = format_addresses(&entry.addresses),
-                            "could not resolve the host name of an agent, using its last known address if \
-                             any; check the DNS record"
-                        );
-                    }
-                }
-                Err(_) => {}
+                Ok(found) => entry.record_addresses(name, found),
+                Err(error) => entry.record_failure(name, &error),
             }
         }
         drop(entries);

@@ -153,7 +153,10 @@ async fn connects_to_cached_address_while_resolver_hangs() {
         let mut entries = names.0.lock();
         let entry = entries.get_mut("n:7").expect("known");
         let long_ago = Instant::now() - CONNECT_MAX_AGE * 3;
-        entry.last = Some((long_ago, long_ago));
+        entry.last = Some(super::Lookup {
+            started: long_ago,
+            finished: long_ago,
+        });
     }
     let uri = Uri::from_static("http://n:7");
     let stream = connector(names).call(uri).await.expect("connected");

@@ -83,11 +83,30 @@ pub fn parse(text: &str, slot: &str) -> Result<SourceSite, SourceConninfoError> 
     })?;
     // Despite its name, the field `tls` holds all forwarded options.
     let tls = forwarded_options(&options)?;
-    let required = |name: &'static str| {
-        let value = options.get(name).filter(|value| !value.is_empty());
-        value.ok_or(SourceConninfoError::MissingOption(name))
-    };
-    let hosts: Vec<&str> = required("host")?.split(',').map(str::trim).collect();
+    let servers = servers(&options)?;
+    // These are PostgreSQL's rules for a replication slot name.
+    let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
+    if !slot.chars().all(allowed) || slot.len() > 63 {
+        return Err(SourceConninfoError::InvalidSlot(slot.to_owned()));
+    }
+    Ok(SourceSite {
+        servers,
+        user: required(&options, "user")?.to_owned(),
+        password: required(&options, "password")?.into(),
+        tls,
+        slot: Some(slot.to_owned()).filter(|slot| !slot.is_empty()),
+    })
+}
+
+/// Returns the value of an option that must not be missing or empty.
+fn required<'a>(options: &'a Options, name: &'static str) -> Result<&'a str, SourceConninfoError> {
+    let value = options.get(name).filter(|value| !value.is_empty());
+    value.ok_or(SourceConninfoError::MissingOption(name))
+}
+
+/// Pairs each host with its port.
+fn servers(options: &Options) -> Result<Vec<(String, u16)>, SourceConninfoError> {
+    let hosts: Vec<&str> = required(options, "host")?.split(',').map(str::trim).collect();
     if let Some(invalid) = hosts.iter().find(|host| host.is_empty() || host.starts_with('/')) {
         return Err(SourceConninfoError::InvalidHost((*invalid).to_owned()));
     }
@@ -107,18 +126,7 @@ pub fn parse(text: &str, slot: &str) -> Result<SourceSite, SourceConninfoError> 
             ports: ports.len(),
         });
     }
-    // These are PostgreSQL's rules for a replication slot name.
-    let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
-    if !slot.chars().all(allowed) || slot.len() > 63 {
-        return Err(SourceConninfoError::InvalidSlot(slot.to_owned()));
-    }
-    Ok(SourceSite {
-        servers: hosts.into_iter().map(str::to_owned).zip(ports).collect(),
-        user: required("user")?.to_owned(),
-        password: required("password")?.into(),
-        tls,
-        slot: Some(slot.to_owned()).filter(|slot| !slot.is_empty()),
-    })
+    Ok(hosts.into_iter().map(str::to_owned).zip(ports).collect())
 }
 
 /// Returns the options for every connection to the source cluster. An option that would have no effect is an error.

@@ -1,4 +1,5 @@
-//! Runs the operator's own archive command in addition to a push.
+//! Implements `pgctl-wal SOCKET push %p --also COMMAND`, which archives a WAL file to two destinations: it *pushes* the
+//! file to the agent for the repositories, and *sends* it with the operator's own archive command.
 //!
 //! The server repeats a file until both destinations have it, and many commands fail on a file that they already have.
 //! A marker next to the file's `.ready` file therefore records that the command has succeeded.
@@ -59,6 +60,7 @@ fn send(socket: &Path, name: &str, template: &str) -> bool {
         return true;
     }
     let ask = |request: &str| send_request(socket, request, None, REPLY_TIMEOUT).map(|(reply, _)| reply);
+    // The agent answers `wrote` with whether the command must run for this file, and records `sent`.
     let result = match ask(&format!("wrote {name}")).as_deref() {
         // Without the agent's record, the file may be sent again after a rewind.
         Ok("yes") => run(name, template).inspect(|()| drop(ask(&format!("sent {name}")))),
@@ -76,15 +78,10 @@ fn send(socket: &Path, name: &str, template: &str) -> bool {
     result.is_ok()
 }
 
+/// Runs the operator's command for the file `name`. On success, the file with its output becomes the marker.
 fn run(name: &str, template: &str) -> Result<(), String> {
-    let parts = template
-        .split("%%")
-        .map(|part| part.replace("%p", &format!("pg_wal/{name}")).replace("%f", name));
     let mut command = Command::new("/bin/sh");
-    command
-        .arg("-c")
-        .arg(Vec::from_iter(parts).join("%"))
-        .stdin(Stdio::null());
+    command.arg("-c").arg(expand(template, name)).stdin(Stdio::null());
     // A pipe would stay open in a daemon that the command starts. On a full volume, the output goes to the server's log.
     let output = status_file(name, "sending");
     if let Ok((first, second)) = File::create(&output).and_then(|file| Ok((file.try_clone()?, file))) {
@@ -102,13 +99,28 @@ fn run(name: &str, template: &str) -> Result<(), String> {
         Err(error) => error.to_string(),
     };
     let _ = fs::remove_file(&output);
-    let text = String::from_utf8_lossy(&text);
-    let line = text
-        .lines()
-        .find(|line| line.contains("ERROR"))
-        .or_else(|| text.trim().lines().next_back());
-    let line = String::from_iter(line.unwrap_or("no output").trim().chars().take(MAX_ERROR_CHARS));
+    let line = error_line(&String::from_utf8_lossy(&text));
     Err(format!(
         "pgctl.archive_command failed for \"{name}\" ({failure}): {line}"
     ))
+}
+
+/// Replaces the placeholders of `archive_command` for the file `name`.
+fn expand(template: &str, name: &str) -> String {
+    let path = format!("pg_wal/{name}");
+    let parts = template
+        .split("%%")
+        .map(|part| part.replace("%p", &path).replace("%f", name));
+    parts.collect::<Vec<_>>().join("%")
+}
+
+/// Returns the likely cause in a failed command's output: the first error, or else the last line.
+fn error_line(output: &str) -> String {
+    let first_error = output.lines().find(|line| line.contains("ERROR"));
+    let line = first_error.or_else(|| output.trim().lines().next_back());
+    line.unwrap_or("no output")
+        .trim()
+        .chars()
+        .take(MAX_ERROR_CHARS)
+        .collect()
 }

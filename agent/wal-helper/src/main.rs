@@ -164,23 +164,27 @@ fn fetch(socket: &Path, request: &str, path: &Path, timeout: Duration) -> Result
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".pgctl");
     let temp_path = PathBuf::from(temp_path);
-    let copied = File::create(&temp_path)
-        .and_then(|mut file| io::copy(&mut (&mut rest).take(length), &mut file))
-        .map_err(|source| RequestError::Copy {
-            path: temp_path.clone(),
-            source,
-        })
-        .and_then(|copied| {
-            (copied == length)
-                .then_some(())
-                .ok_or(RequestError::Truncated { copied, length })
-        })
+    let copied = copy_exactly(&mut rest, length, &temp_path)
         .and_then(|()| std::fs::rename(&temp_path, path).map_err(RequestError::Rename));
     if copied.is_err() {
         // A leftover temporary file is harmless if it cannot be removed.
         let _ = std::fs::remove_file(&temp_path);
     }
     copied.map(|()| true)
+}
+
+/// Writes the next `length` bytes of `reader` to a new file at `path`.
+fn copy_exactly(reader: &mut BufReader<UnixStream>, length: u64, path: &Path) -> Result<(), RequestError> {
+    let failed = |source| RequestError::Copy {
+        path: path.to_owned(),
+        source,
+    };
+    let mut file = File::create(path).map_err(failed)?;
+    let copied = io::copy(&mut reader.take(length), &mut file).map_err(failed)?;
+    if copied != length {
+        return Err(RequestError::Truncated { copied, length });
+    }
+    Ok(())
 }
 
 /// Sends a request, with the destination of a fetch in a second line. Returns the first line of the reply, and a reader

@@ -65,16 +65,6 @@ fn plan_for(
     request: &wire::PlanRestartRequest,
     waited: Duration,
 ) -> wire::RestartPlan {
-    let candidate = |member: &Member| RestartCandidate {
-        node: member.name.clone(),
-        is_primary: member.holder,
-        // A silent node cannot be restarted, whatever it reported last.
-        has_pending_restart: !member.pending_restart.is_empty()
-            && member
-                .report_age_ms
-                .is_none_or(|age| Duration::from_millis(age) <= Progress::MAX_AGE),
-        has_lowered: !member.lowered.is_empty(),
-    };
     let candidates: Vec<_> = members.iter().map(candidate).collect();
     let selection = RestartSelection {
         nodes: &request.nodes,
@@ -85,38 +75,63 @@ fn plan_for(
     let primary = members
         .iter()
         .find(|member| Some(&member.name) == plan.primary.as_ref());
-    // These are the selected nodes whose reports cannot yet show whether a restart is pending.
     let unconfirmed = members
         .iter()
-        .filter(|member| request.nodes.is_empty() || request.nodes.contains(&member.name))
-        // A fenced node runs no server.
-        .filter(|member| request.pending && member.fenced.is_none())
-        .filter(|member| {
-            let report = view.reports.get(&NodeId(member.id));
-            !report.is_some_and(|(_, report)| has_current_report(member, report_evidence_age(report), waited))
-        });
-    // A cluster setting that every node overrides has no effect, so the plan reports it.
-    let is_overridden_everywhere = |name: &&String| {
-        *name != "postgres.hba"
-            && members
-                .iter()
-                .all(|member| member.overridden_settings.contains(name))
-    };
-    let overridden_on_first_member = members
-        .iter()
-        .take(1)
-        .flat_map(|member| &member.overridden_settings);
+        .filter(|member| is_unconfirmed(member, view, request, waited));
     wire::RestartPlan {
         lowered: primary.map(|member| member.lowered.clone()).unwrap_or_default(),
         unconfirmed: unconfirmed.map(|member| member.name.clone()).collect(),
-        overridden: overridden_on_first_member
-            .filter(is_overridden_everywhere)
-            .cloned()
-            .collect(),
+        overridden: overridden_everywhere(members),
         nodes: plan.nodes,
         primary: plan.primary.unwrap_or_default(),
         in_place: plan.in_place,
     }
+}
+
+fn candidate(member: &Member) -> RestartCandidate {
+    // A silent node cannot be restarted, whatever it reported last.
+    let is_silent = member
+        .report_age_ms
+        .is_some_and(|age| Duration::from_millis(age) > Progress::MAX_AGE);
+    RestartCandidate {
+        node: member.name.clone(),
+        is_primary: member.holder,
+        has_pending_restart: !member.pending_restart.is_empty() && !is_silent,
+        has_lowered: !member.lowered.is_empty(),
+    }
+}
+
+/// Returns whether `member` is selected, but its report cannot yet show whether a restart is pending.
+fn is_unconfirmed(
+    member: &Member,
+    view: &ClusterView,
+    request: &wire::PlanRestartRequest,
+    waited: Duration,
+) -> bool {
+    let is_selected = request.nodes.is_empty() || request.nodes.contains(&member.name);
+    // A fenced node runs no server.
+    if !request.pending || !is_selected || member.fenced.is_some() {
+        return false;
+    }
+    match view.reports.get(&NodeId(member.id)) {
+        Some((_, report)) => !has_current_report(member, report_evidence_age(report), waited),
+        None => true,
+    }
+}
+
+/// Lists the cluster settings that have no effect, because every node overrides them.
+fn overridden_everywhere(members: &[Member]) -> Vec<String> {
+    let Some(first) = members.first() else {
+        return Vec::new();
+    };
+    let mut names = first.overridden_settings.clone();
+    names.retain(|name| name != "postgres.hba");
+    names.retain(|name| {
+        members
+            .iter()
+            .all(|member| member.overridden_settings.contains(name))
+    });
+    names
 }
 
 /// Returns how much older than `report` its list of pending restarts is; `None` if that list is unknown.

@@ -2,47 +2,72 @@
 
 use super::{Evidence, Problem};
 use agent_core::catalog::{check, problem};
+use agent_core::ids::NodeId;
 use agent_core::server_checks::MAX_CONNECTIONS_PERCENT;
-use agent_core::view::{NodeReport, Server};
+use agent_core::view::{NodeReport, PgObservation, Server};
 use units::Size;
 
 const MIN_FREE_DISK_PERCENT: u64 = 10;
 const MAX_REPLAY_LAG_MIB: u64 = 256;
 
-/// Omits a limit that is already reached, which a blocked check reports.
+/// Returns the node's problems. Omits a limit that is already reached, which a blocked check reports.
 pub(super) fn of_node(evidence: &Evidence<'_>, report: &NodeReport) -> Vec<Problem> {
-    let (node, mut problems) = (report.node, Vec::new());
+    let mut problems = Vec::new();
     let Some(pg) = &report.pg else {
         return problems;
     };
-    let mut add = |entry, cause: String| problems.push(evidence.problem(node, entry).with_cause(cause));
-    let mut blocked = report.explain.iter().filter(|it| !it.open);
-    let low = pg.probes.disks.iter().filter_map(|disk| {
-        let (free, total) = (disk.free_bytes?, disk.total_bytes);
-        (free < total / 100 * MIN_FREE_DISK_PERCENT)
-            .then(|| format!("\"{}\" has {} of {} free", disk.path, Size(free), Size(total)))
-    });
-    let low = Vec::from_iter(low);
-    if !low.is_empty() && blocked.all(|it| it.id != check::DISK_HAS_ROOM.id) {
-        add(problem::DISK_NEARLY_FULL, low.join("; "));
-    }
-    if let Some(it) = pg.probes.connections.filter(|it| !it.are_exhausted())
-        && u64::from(it.used) * 100 > u64::from(it.limit) * MAX_CONNECTIONS_PERCENT
-    {
-        let cause = format!("{} of {} connections are in use", it.used, it.limit);
-        add(problem::CONNECTIONS_NEARLY_USED, cause);
-    }
-    let primary = evidence.holder_report().and_then(|it| it.pg.as_ref());
-    if let (Server::Standby(standby), Some(Server::Primary(primary))) =
-        (&pg.server, primary.map(|it| &it.server))
-        && let lag = primary.position.lsn.bytes_since(standby.replay)
-        && lag > MAX_REPLAY_LAG_MIB << 20
-        && evidence.state.delay_ms(node) == 0
-    {
-        let cause = format!("{} of WAL are not replayed", Size(lag));
-        add(problem::STANDBY_BEHIND, cause);
+    for (entry, cause) in [
+        (problem::DISK_NEARLY_FULL, low_disks(report, pg)),
+        (problem::CONNECTIONS_NEARLY_USED, connection_usage(pg)),
+        (problem::STANDBY_BEHIND, replay_lag(evidence, report.node, pg)),
+    ] {
+        if let Some(cause) = cause {
+            problems.push(evidence.problem(report.node, entry).with_cause(cause));
+        }
     }
     problems
+}
+
+/// Describes the volumes that are nearly full, unless one is full already.
+fn low_disks(report: &NodeReport, pg: &PgObservation) -> Option<String> {
+    let mut blocked = report.explain.iter().filter(|it| !it.open);
+    if blocked.any(|it| it.id == check::DISK_HAS_ROOM.id) {
+        return None;
+    }
+    let mut low = Vec::new();
+    for disk in &pg.probes.disks {
+        let total = disk.total_bytes;
+        if let Some(free) = disk.free_bytes
+            && free < total / 100 * MIN_FREE_DISK_PERCENT
+        {
+            low.push(format!(
+                "\"{}\" has {} of {} free",
+                disk.path,
+                Size(free),
+                Size(total)
+            ));
+        }
+    }
+    (!low.is_empty()).then(|| low.join("; "))
+}
+
+/// Describes the connections if nearly all of them are in use.
+fn connection_usage(pg: &PgObservation) -> Option<String> {
+    let connections = pg.probes.connections.filter(|it| !it.are_exhausted())?;
+    let (used, limit) = (u64::from(connections.used), u64::from(connections.limit));
+    (used * 100 > limit * MAX_CONNECTIONS_PERCENT)
+        .then(|| format!("{used} of {limit} connections are in use"))
+}
+
+/// Describes the replay lag of a standby that is far behind, unless it is delayed on purpose.
+fn replay_lag(evidence: &Evidence<'_>, node: NodeId, pg: &PgObservation) -> Option<String> {
+    let primary = evidence.holder_report()?.pg.as_ref()?;
+    let (Server::Standby(standby), Server::Primary(primary)) = (&pg.server, &primary.server) else {
+        return None;
+    };
+    let lag = primary.position.lsn.bytes_since(standby.replay);
+    let is_behind = lag > MAX_REPLAY_LAG_MIB << 20 && evidence.state.delay_ms(node) == 0;
+    is_behind.then(|| format!("{} of WAL are not replayed", Size(lag)))
 }
 
 /// Reports that the replication of a major upgrade has stopped, or no longer allows a rollback.
