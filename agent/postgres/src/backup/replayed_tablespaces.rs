@@ -36,9 +36,13 @@ impl RemoteServers<'_> {
         Ok(rows.read(SourceTablespace::from_row)?)
     }
 
+    async fn all_tablespaces(self, from: &Upstream) -> Result<Vec<SourceTablespace>, PgError> {
+        self.tablespaces_where(from, "true").await
+    }
+
     /// Returns the locations of the source's external tablespaces.
     pub(crate) async fn source_tablespaces(self, from: &Upstream) -> Result<Vec<String>, PgError> {
-        let tablespaces = self.tablespaces_where(from, "true").await?;
+        let tablespaces = self.all_tablespaces(from).await?;
         Ok(tablespaces
             .into_iter()
             .map(|tablespace| tablespace.location)
@@ -80,7 +84,7 @@ impl RemoteServers<'_> {
             .await?;
         let oids = Vec::from_iter(established.iter().map(|tablespace| tablespace.oid));
         let origin = format!("the restartpoint of {}:{}", standby.host, standby.port);
-        self.check_newer(primary, &oids, &established, origin, |location| {
+        self.check_newer_tablespaces(primary, &oids, &established, origin, |location| {
             !self.is_mapped(location)
         })
         .await
@@ -101,15 +105,16 @@ impl RemoteServers<'_> {
             let path = Path::new(location);
             !self.is_mapped(location) && path.is_dir() && mounts::require_mounted(path).is_ok()
         };
-        self.check_newer(primary, oids, &[], format!("backup \"{id}\""), is_usable)
+        self.check_newer_tablespaces(primary, oids, &[], format!("backup \"{id}\""), is_usable)
             .await
     }
 
-    /// Checks the location of each tablespace of `primary` that is not among the `oids` which `origin` has.
+    /// Checks that each tablespace of `primary` is among the `oids` which the new standby starts with, or has a location
+    /// that `is_usable`. `origin` names the backup or restartpoint in error messages.
     ///
     /// No catalog shows a tablespace that was created and dropped since. So a mapped path that has a server's files on this
     /// machine must be known to have been in use throughout, by `primary` or as one of `established`.
-    async fn check_newer(
+    async fn check_newer_tablespaces(
         self,
         primary: &Upstream,
         oids: &[u32],
@@ -117,7 +122,7 @@ impl RemoteServers<'_> {
         origin: String,
         is_usable: impl Fn(&str) -> bool,
     ) -> Result<(), PgError> {
-        let current = self.tablespaces_where(primary, "true").await?;
+        let current = self.all_tablespaces(primary).await?;
         if let Some(newer) = current
             .iter()
             .find(|tablespace| !oids.contains(&tablespace.oid) && !is_usable(&tablespace.location))
@@ -131,24 +136,28 @@ impl RemoteServers<'_> {
                 .chain(established)
                 .any(|tablespace| Path::new(&tablespace.location) == path)
         };
-        let has_server_files = |path: &Path| match std::fs::read_dir(path) {
-            Ok(entries) => entries
-                .flatten()
-                .any(|it| it.file_name().as_encoded_bytes().starts_with(b"PG_")),
-            Err(error) => error.kind() != std::io::ErrorKind::NotFound,
-        };
-        let mut mappings = self.config.tablespace_map.iter();
-        match mappings.find(|(from, to)| from != to && !is_in_use(from) && has_server_files(from)) {
-            Some((location, _)) => Err(PgError::SourceMayCreateTablespace {
-                origin,
-                location: location.clone(),
-            }),
-            None => Ok(()),
+        for (location, local) in &self.config.tablespace_map {
+            if location != local && !is_in_use(location) && may_have_server_files(location) {
+                let location = location.clone();
+                return Err(PgError::SourceMayCreateTablespace { origin, location });
+            }
         }
+        Ok(())
     }
 
+    /// Returns whether `tablespace_map` gives this node another path for `location`.
     fn is_mapped(self, location: &str) -> bool {
         let mapped = self.config.tablespace_map.get(Path::new(location));
         mapped.is_some_and(|local| local != Path::new(location))
+    }
+}
+
+/// Returns whether `location` contains a server's `PG_*` directory, or exists but is unreadable.
+fn may_have_server_files(location: &Path) -> bool {
+    match std::fs::read_dir(location) {
+        Ok(entries) => entries
+            .flatten()
+            .any(|entry| entry.file_name().as_encoded_bytes().starts_with(b"PG_")),
+        Err(error) => error.kind() != std::io::ErrorKind::NotFound,
     }
 }

@@ -1,12 +1,16 @@
 //! Finds the value that the running server has for a setting, and where that value comes from.
 
 use super::conf::INCLUDE_FILE;
+use super::user_settings::OperatorSettings;
 use crate::{PgError, UserSettings};
 use agent_ports::EffectiveSetting;
 use pg_client::{Row, RowError};
 
-/// Selects the [`ServerValue`] of the parameter `$NAME`. If this session has a value of its own, the files and the
-/// built-in default stand in for the server's.
+/// Selects the [`ServerValue`] of the parameter `$NAME`.
+///
+/// `s` is its row in `pg_settings`, and `f` the last line in the configuration files that sets it. Either may be missing.
+/// `own` means that this session has a value of its own. The files and the built-in default then stand in for the
+/// server's value.
 const SQL: &str = "SELECT CASE WHEN own OR s.name IS NULL AND f.name IS NOT NULL THEN coalesce(f.setting, boot_val) \
         ELSE current_setting($NAME, true) END AS value, \
       CASE WHEN own OR s.name IS NULL THEN f.sourcefile ELSE coalesce(s.sourcefile, nullif(source, 'default')) \
@@ -53,20 +57,14 @@ impl UserSettings<'_> {
     /// # Errors
     /// The server did not answer.
     pub async fn effective(self, name: &str) -> Result<EffectiveSetting, PgError> {
-        let mut local = self.config.parameters.keys();
         let applied = self.last_operator_settings();
-        if let Some(entries) = [("hba", applied.hba), ("ident", applied.ident)]
-            .into_iter()
-            .find(|it| it.0 == name)
-        {
-            let is_entry = |line: &&String| !line.trim_start().starts_with('#');
-            let is_local = name == "hba" && self.config.hba.iter().any(|line| is_entry(&line));
-            return Ok(EffectiveSetting {
-                value: Vec::from_iter(entries.1.iter().filter(is_entry).map(|it| redact::text(it)))
-                    .join("\n"),
-                source: if is_local { "node.toml" } else { "cluster" }.to_owned(),
-                ..EffectiveSetting::default()
-            });
+        match name {
+            "hba" if self.config.hba.iter().any(|line| is_entry(line)) => {
+                return Ok(describe_entries(&applied.hba, "node.toml"));
+            }
+            "hba" => return Ok(describe_entries(&applied.hba, "cluster")),
+            "ident" => return Ok(describe_entries(&applied.ident, "cluster")),
+            _ => {}
         }
         let rows = self
             .instance
@@ -74,22 +72,66 @@ impl UserSettings<'_> {
             .run_sql(&SQL.replace("$NAME", &pg_quote::literal(name)))
             .await?;
         let found = ServerValue::from_row(&rows.one()?)?;
-        let source = match found.origin.as_deref() {
-            _ if found.for_all_roles.is_some() => "ALTER ROLE ALL",
-            None if found.value.is_none() => "nowhere",
-            None => "default",
-            Some(file) if file.ends_with("/postgresql.auto.conf") => "ALTER SYSTEM",
-            Some(file) if !file.ends_with(&format!("/{INCLUDE_FILE}")) => file,
-            _ if local.any(|it| it.eq_ignore_ascii_case(name)) => "node.toml",
-            _ if applied.parameters.contains_key(name) => "cluster",
-            _ => "agent",
-        };
+        let source = self.source_of(name, &found, &applied);
         let value = found.for_all_roles.as_deref().or(found.value.as_deref());
         Ok(EffectiveSetting {
             value: redact::setting(name, value.unwrap_or_default()),
-            source: source.to_owned(),
+            source,
             pending_restart: found.pending_restart,
             overridden_for: found.overridden_for.unwrap_or_default(),
         })
+    }
+
+    /// Names the place in which the value of the parameter `name` was set.
+    fn source_of(self, name: &str, found: &ServerValue, applied: &OperatorSettings) -> String {
+        if found.for_all_roles.is_some() {
+            return "ALTER ROLE ALL".to_owned();
+        }
+        let source = match found.origin.as_deref() {
+            None if found.value.is_none() => "nowhere",
+            None => "default",
+            Some(file) if file.ends_with("/postgresql.auto.conf") => "ALTER SYSTEM",
+            Some(file) if file.ends_with(&format!("/{INCLUDE_FILE}")) => {
+                self.source_in_agent_file(name, applied)
+            }
+            Some(other) => other,
+        };
+        source.to_owned()
+    }
+
+    /// Names the source of a parameter that the agent has written to its own configuration file.
+    fn source_in_agent_file(self, name: &str, applied: &OperatorSettings) -> &'static str {
+        if self
+            .config
+            .parameters
+            .keys()
+            .any(|local| local.eq_ignore_ascii_case(name))
+        {
+            "node.toml"
+        } else if applied.parameters.contains_key(name) {
+            "cluster"
+        } else {
+            "agent"
+        }
+    }
+}
+
+/// Returns whether a line of `pg_hba.conf` or `pg_ident.conf` is not a comment.
+fn is_entry(line: &str) -> bool {
+    !line.trim_start().starts_with('#')
+}
+
+/// Describes the entries among `lines`, one per line and without secrets.
+fn describe_entries(lines: &[String], source: &str) -> EffectiveSetting {
+    let entries = Vec::from_iter(
+        lines
+            .iter()
+            .filter(|line| is_entry(line))
+            .map(|line| redact::text(line)),
+    );
+    EffectiveSetting {
+        value: entries.join("\n"),
+        source: source.to_owned(),
+        ..EffectiveSetting::default()
     }
 }

@@ -122,32 +122,32 @@ pub fn ident_entries(
     rollout_role: Option<&str>,
     operator_lines: &[String],
 ) -> String {
-    // This first binding holds the OS user that the agent runs as. The entries are built below.
-    let agent_lines = nix::unistd::User::from_uid(nix::unistd::Uid::effective())
+    let agent_user = nix::unistd::User::from_uid(nix::unistd::Uid::effective())
         .ok()
         .flatten();
-    // Each distinct OS user gets one entry for each role.
     let mut users = vec!["root".to_owned(), server_user.to_owned()];
-    users.extend(agent_lines.map(|user| user.name));
+    users.extend(agent_user.map(|user| user.name));
     users.sort();
     users.dedup();
-    let mut agent_lines = users.iter().fold(String::new(), |mut lines, user| {
-        // Writing to a string cannot fail.
-        let _ = writeln!(lines, "pgctl {} {}", quote_name(user), format_role(superuser));
-        for role in rollout_role
-            .filter(|role| *role != superuser)
-            .into_iter()
-            .chain([COMPARE_ROLE])
-        {
-            let _ = writeln!(lines, "pgctl {} {}", quote_name(user), quote_name(role));
-        }
-        lines
-    });
-    for line in operator_lines {
-        agent_lines.push_str(line);
-        agent_lines.push('\n');
+
+    let mut roles = vec![format_role(superuser)];
+    if let Some(role) = rollout_role.filter(|role| *role != superuser) {
+        roles.push(quote_name(role));
     }
-    agent_lines
+    roles.push(quote_name(COMPARE_ROLE));
+
+    let mut block = String::new();
+    for user in &users {
+        for role in &roles {
+            // Writing to a string cannot fail.
+            let _ = writeln!(block, "pgctl {} {role}", quote_name(user));
+        }
+    }
+    for line in operator_lines {
+        block.push_str(line);
+        block.push('\n');
+    }
+    block
 }
 
 /// Quotes a role name, unless it is the default superuser.
@@ -188,13 +188,19 @@ pub fn without_block(content: &[u8]) -> Vec<u8> {
 /// Whether the agent's block comes before every other entry.
 pub fn begins_with_block(content: &[u8]) -> bool {
     let mut lines = content.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-    // The opening marker must be among the leading comments and blank lines. `take_while` is lazy, so `any` stops at
-    // the marker, and the line after it must not be a comment.
-    let mut leading_comments = lines
-        .by_ref()
-        .take_while(|line| line.is_empty() || line.starts_with(b"#"));
-    leading_comments.any(|line| line == BLOCK_BEGIN.as_bytes())
-        && lines.next().is_some_and(|line| !line.starts_with(b"#"))
+    while let Some(line) = lines.next() {
+        if line == BLOCK_BEGIN.as_bytes() {
+            // The block must not have been commented out.
+            return lines
+                .next()
+                .is_some_and(|first_entry| !first_entry.starts_with(b"#"));
+        }
+        let is_entry = !line.is_empty() && !line.starts_with(b"#");
+        if is_entry {
+            return false;
+        }
+    }
+    false
 }
 
 /// Returns the number of lines up to the last entry that rejects clients on the agent's behalf. The operator's entries

@@ -39,25 +39,12 @@ impl ConfigFiles<'_> {
         self.instance.process().pid()?;
         let data_dir = self.config.data_dir.as_path().to_owned();
         let check = move || {
-            let lacks_agent_lines = |name: &&str| {
-                let path = data_dir.join(name);
-                let age = path
-                    .metadata()
-                    .and_then(|file| file.modified())
-                    .map(|at| at.elapsed());
-                let settled = !matches!(age, Ok(Ok(age)) if age < MIN_FILE_AGE);
-                settled
-                    && os_account::managed::read(&path).is_ok_and(|content| match *name {
-                        "postgresql.conf" => !String::from_utf8_lossy(&content).contains(INCLUDE_FILE),
-                        _ => !hba::begins_with_block(&content),
-                    })
-            };
             // Without `pgctl.conf`, the agent has not configured this server yet, so no lines can have been lost.
             let managed = data_dir.join(INCLUDE_FILE).exists();
-            ["pg_hba.conf", "pg_ident.conf", "postgresql.conf"]
+            let overwritten = ["pg_hba.conf", "pg_ident.conf", "postgresql.conf"]
                 .into_iter()
-                .find(lacks_agent_lines)
-                .filter(|_| managed)
+                .find(|name| lacks_agent_lines(&data_dir, name));
+            if managed { overwritten } else { None }
         };
         tokio::task::spawn_blocking(check).await.ok().flatten()
     }
@@ -78,4 +65,21 @@ impl ConfigFiles<'_> {
         self.instance.conf_state().set_confirmed(None);
         self.instance.reloader().signal_reload()
     }
+}
+
+/// Returns whether the file `name` is completely written, and lacks the agent's include line or block.
+fn lacks_agent_lines(data_dir: &Path, name: &str) -> bool {
+    let path = data_dir.join(name);
+    if may_be_half_written(&path) {
+        return false;
+    }
+    os_account::managed::read(&path).is_ok_and(|content| match name {
+        "postgresql.conf" => !String::from_utf8_lossy(&content).contains(INCLUDE_FILE),
+        _ => !hba::begins_with_block(&content),
+    })
+}
+
+fn may_be_half_written(path: &Path) -> bool {
+    let modified = path.metadata().and_then(|file| file.modified());
+    modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age < MIN_FILE_AGE))
 }

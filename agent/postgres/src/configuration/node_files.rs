@@ -22,6 +22,9 @@ use std::path::{Component, Path, PathBuf};
 const SAVED_FILE: &str = "node-files.json";
 /// The agent writes files with this prefix at every start.
 const GENERATED_PREFIX: &str = "pgctl.";
+/// The longest chain of symbolic links that is followed.
+const MAX_LINKS: u8 = 16;
+
 const STANDARD_FILES: [(&str, Syntax); 9] = [
     ("postgresql.conf", Syntax::Settings),
     ("postgresql.auto.conf", Syntax::Settings),
@@ -45,6 +48,14 @@ enum Syntax {
     Hosts,
     /// A file that is not parsed, such as a certificate.
     Opaque,
+}
+
+/// What the collector does about a referenced file that does not exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfMissing {
+    Ignore,
+    /// Record [`Entry::Absent`], as for `include_if_exists`.
+    RecordAbsence,
 }
 
 /// What was found at one saved path.
@@ -136,38 +147,25 @@ impl Collector<'_> {
         (self.root.join(&name), Some(name))
     }
 
-    /// Records the file at `path` and, recursively, the files that it refers to. If an `optional` file is missing, its
-    /// absence is recorded.
-    fn add(&mut self, path: &Path, syntax: Syntax, optional: bool) -> Result<(), PgError> {
-        let (actual, saved_name) = self.resolve(path, MAX_LINKS);
+    /// Records the file at `path` and, recursively, the files that it refers to.
+    fn add(&mut self, path: &Path, syntax: Syntax, if_missing: IfMissing) -> Result<(), PgError> {
+        let (actual, name) = self.resolve(path, MAX_LINKS);
         if !self.visited.insert(actual.clone()) {
             return Ok(());
         }
-        // From here on, the name is `None` for a file that is not saved, because it is generated or outside the data
-        // directory. Its references are still followed.
-        let saved_name =
-            saved_name.filter(|saved_name| !saved_name.to_string_lossy().starts_with(GENERATED_PREFIX));
+        // A file that is generated or outside the data directory is not saved. Its references are still followed.
+        let saved_name = name.filter(|name| !name.to_string_lossy().starts_with(GENERATED_PREFIX));
         if !actual.is_file() {
-            if let Some(saved_name) = saved_name.filter(|_| optional && !actual.exists()) {
-                self.files.entries.insert(saved_name, Entry::Absent);
+            if let Some(name) = saved_name
+                && if_missing == IfMissing::RecordAbsence
+                && !actual.exists()
+            {
+                self.files.entries.insert(name, Entry::Absent);
             }
             return Ok(());
         }
-        let content = match &saved_name {
-            Some(saved_name) => match Handle::open(self.root, saved_name)? {
-                Some(file) => fs::read(file.path()),
-                None => Err(io::Error::other("the file was replaced concurrently")),
-            },
-            None => fs::read(&actual),
-        };
-        let content = match content {
-            Ok(content) => content,
-            // Ignore the error: a file outside the data directory is not replaced, and the server cannot use a file
-            // without read permission either.
-            Err(error) if saved_name.is_none() || error.kind() == ErrorKind::PermissionDenied => {
-                return Ok(());
-            }
-            Err(error) => return Err(PgError::file("read", &actual)(error)),
+        let Some(content) = self.read(&actual, saved_name.as_deref())? else {
+            return Ok(());
         };
         if syntax != Syntax::Opaque {
             let directory = path.parent().unwrap_or(path);
@@ -177,44 +175,61 @@ impl Collector<'_> {
                 }
             }
         }
-        if let Some(saved_name) = saved_name {
-            self.files.entries.insert(saved_name, Entry::File(content));
+        if let Some(name) = saved_name {
+            self.files.entries.insert(name, Entry::File(content));
         }
         Ok(())
+    }
+
+    /// Reads the file at `actual`. Returns `None` if it is unreadable, but not needed.
+    fn read(&self, actual: &Path, saved_name: Option<&Path>) -> Result<Option<Vec<u8>>, PgError> {
+        let Some(name) = saved_name else {
+            // A file outside the data directory is not replaced, so an error does not matter.
+            return Ok(fs::read(actual).ok());
+        };
+        let content = match Handle::open(self.root, name)? {
+            Some(file) => fs::read(file.path()),
+            None => Err(io::Error::other("the file was replaced concurrently")),
+        };
+        match content {
+            Ok(content) => Ok(Some(content)),
+            // The server cannot use this file either.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(None),
+            Err(error) => Err(PgError::file("read", actual)(error)),
+        }
     }
 
     /// Adds the files that the directive or setting `key` refers to. Includes are relative to `directory`, which
     /// contains the including file. Settings are relative to the data directory.
     fn follow(&mut self, directory: &Path, key: &str, value: &str, syntax: Syntax) -> Result<(), PgError> {
         let (included, configured) = (directory.join(value), self.data_dir.join(value));
-        // The last argument of `add` is `optional`, which is true only for `include_if_exists`.
         match key {
             _ if value.is_empty() => {}
-            "include" => self.add(&included, syntax, false)?,
-            "include_if_exists" => self.add(&included, syntax, true)?,
+            "include" => self.add(&included, syntax, IfMissing::Ignore)?,
+            "include_if_exists" => self.add(&included, syntax, IfMissing::RecordAbsence)?,
             "include_dir" => {
                 let (actual, name) = self.resolve(&included, MAX_LINKS);
                 self.files.include_dirs.extend(name);
                 self.visited.insert(actual.clone());
                 for file in list_matching(&actual, is_included)? {
-                    self.add(&included.join(file), syntax, false)?;
+                    self.add(&included.join(file), syntax, IfMissing::Ignore)?;
                 }
             }
             "ssl_crl_dir" => {
                 let (actual, _) = self.resolve(&configured, MAX_LINKS);
                 self.visited.insert(actual.clone());
                 for file in list_matching(&actual, is_hashed_crl)? {
-                    self.add(&configured.join(file), Syntax::Opaque, false)?;
+                    self.add(&configured.join(file), Syntax::Opaque, IfMissing::Ignore)?;
                 }
             }
-            "hosts_file" => self.add(&configured, Syntax::Hosts, false)?,
-            "hba_file" | "ident_file" => self.add(&configured, Syntax::Authentication, false)?,
+            "hosts_file" => self.add(&configured, Syntax::Hosts, IfMissing::Ignore)?,
+            "hba_file" | "ident_file" => self.add(&configured, Syntax::Authentication, IfMissing::Ignore)?,
             "ssl_cert_file" | "ssl_key_file" | "ssl_ca_file" | "ssl_crl_file" | "ssl_dh_params_file" => {
-                self.add(&configured, Syntax::Opaque, false)?;
+                self.add(&configured, Syntax::Opaque, IfMissing::Ignore)?;
             }
             "krb_server_keyfile" => {
                 let keytab = self.data_dir.join(value.trim_start_matches("FILE:"));
-                self.add(&keytab, Syntax::Opaque, false)?;
+                self.add(&keytab, Syntax::Opaque, IfMissing::Ignore)?;
             }
             _ => {}
         }
@@ -233,16 +248,13 @@ pub(crate) fn referenced_paths(data_dir: &Path) -> Vec<PathBuf> {
     };
     for (name, syntax) in STANDARD_FILES {
         // A file that cannot be read has been recorded as visited.
-        let _ = os_account::scope(|| Ok(collector.add(&data_dir.join(name), syntax, false)));
+        let _ = os_account::scope(|| Ok(collector.add(&data_dir.join(name), syntax, IfMissing::Ignore)));
     }
     let entries = collector.files.entries.iter();
     let links = entries.filter(|(_, entry)| matches!(entry, Entry::Link(_)));
     let links = links.map(|(name, _)| data_dir.join(name));
     links.chain(collector.visited).collect()
 }
-
-/// The longest chain of symbolic links that is followed.
-const MAX_LINKS: u8 = 16;
 
 /// The directives and settings on one line. An `@file` in an authentication file counts as an include.
 fn references(line: &str, syntax: Syntax) -> Vec<(String, String)> {
@@ -328,7 +340,7 @@ impl NodeFiles {
             files: NodeFiles::default(),
         };
         for (name, syntax) in STANDARD_FILES {
-            collector.add(&data_dir.join(name), syntax, false)?;
+            collector.add(&data_dir.join(name), syntax, IfMissing::Ignore)?;
         }
         // The new data directory has its own links to WAL and tablespaces.
         let is_storage = |name: &PathBuf| name.starts_with("pg_wal") || name.starts_with("pg_tblspc");

@@ -30,12 +30,17 @@ pub(crate) struct RejectedSettings {
 
 #[derive(Default)]
 struct Rejections {
-    /// The rejected value and the reason, by parameter name. A different value is tried again.
-    parameters: BTreeMap<String, (String, String)>,
+    /// The rejected parameters, by name. A different value is tried again.
+    parameters: BTreeMap<String, RejectedValue>,
     /// The reason for each rejected `postgres.hba` entry.
     hba_entries: BTreeMap<String, String>,
     /// Descriptions of the lines that were commented out in files.
     lines: Vec<String>,
+}
+
+struct RejectedValue {
+    value: String,
+    why: String,
 }
 
 impl RejectedSettings {
@@ -44,7 +49,7 @@ impl RejectedSettings {
         inner
             .parameters
             .get(name)
-            .is_some_and(|(rejected_value, _)| rejected_value == value)
+            .is_some_and(|rejected| rejected.value == value)
     }
 
     /// Forgets the rejected parameters and entries, so that the next write includes them again.
@@ -64,7 +69,7 @@ impl RejectedSettings {
         let parameters = inner
             .parameters
             .iter()
-            .map(|(name, (_, why))| format!("{name} of postgres.parameters: {why}"));
+            .map(|(name, rejected)| format!("{name} of postgres.parameters: {}", rejected.why));
         let hba_entries = inner
             .hba_entries
             .iter()
@@ -100,11 +105,7 @@ impl UserSettings<'_> {
     fn find_config_problems(self) -> Result<Vec<ConfigProblem>, PgError> {
         let data_dir = &self.config.data_dir;
         let main = data_dir.join("postgresql.conf");
-        // Run it as the server's OS user. The empty closure adds no further setup to the command.
-        let mut command = self
-            .instance
-            .account()
-            .command(&self.instance.binaries().program("postgres"), |_| {});
+        let mut command = self.postgres_command();
         command.arg("-D").arg(data_dir);
         command.args(["-c", &format!("config_file={}", main.display())]);
         Ok(parse_problems(&config_check_output(command)?))
@@ -126,42 +127,52 @@ impl UserSettings<'_> {
                 self.comment_out(&file, line, &problem.message)?;
                 Ok(true)
             }
-            (_, Some(setting)) => {
-                let parameters = self.operator_settings(conf).parameters;
-                let mut parameters = parameters.iter();
-                let Some((name, value)) = parameters.find(|(name, _)| name.eq_ignore_ascii_case(setting))
-                else {
-                    tracing::error!(
-                        why = problem.message,
-                        "PostgreSQL rejected a setting managed by the agent"
-                    );
-                    return Ok(false);
-                };
-                // The parameter comes from `postgres.parameters`. Record it with a suggestion, and without its secrets.
-                let postgres = self.instance.binaries().program("postgres");
-                let postgres = self.instance.account().command(&postgres, |_| {});
-                let why = with_suggestion(postgres, setting, &problem.message);
-                let why = redact::setting_error(name, value, &why);
-                tracing::error!(
-                    setting = name,
-                    why,
-                    "PostgreSQL rejected a setting in postgres.parameters"
-                );
-                let rejection = (value.clone(), why);
-                let previous_rejection = self
-                    .rejected
-                    .inner
-                    .lock()
-                    .parameters
-                    .insert(name.clone(), rejection);
-                // Report progress only if this value had not been rejected already.
-                Ok(previous_rejection.is_none_or(|(previous_rejection, _)| previous_rejection != *value))
-            }
+            (_, Some(setting)) => Ok(self.reject_parameter(setting, problem, conf)),
             (_, None) => {
                 tracing::error!(why = problem.message, "PostgreSQL rejected its configuration");
                 Ok(false)
             }
         }
+    }
+
+    /// Records the entry `setting` of `postgres.parameters` as rejected. Returns false if there is no such entry, or if
+    /// its value had been rejected already.
+    fn reject_parameter(self, setting: &str, problem: &ConfigProblem, conf: &ServerConf) -> bool {
+        let parameters = self.operator_settings(conf).parameters;
+        let Some((name, value)) = parameters
+            .iter()
+            .find(|(name, _)| name.eq_ignore_ascii_case(setting))
+        else {
+            tracing::error!(
+                why = problem.message,
+                "PostgreSQL rejected a setting managed by the agent"
+            );
+            return false;
+        };
+        let why = with_suggestion(self.postgres_command(), setting, &problem.message);
+        let why = redact::setting_error(name, value, &why);
+        tracing::error!(
+            setting = name,
+            why,
+            "PostgreSQL rejected a setting in postgres.parameters"
+        );
+        let rejected = RejectedValue {
+            value: value.clone(),
+            why,
+        };
+        let previous = self
+            .rejected
+            .inner
+            .lock()
+            .parameters
+            .insert(name.clone(), rejected);
+        previous.is_none_or(|previous| previous.value != *value)
+    }
+
+    /// Returns a command that runs `postgres` as the server's OS user.
+    fn postgres_command(self) -> Command {
+        let postgres = self.instance.binaries().program("postgres");
+        self.instance.account().command(&postgres, |_| {})
     }
 
     /// Returns the file and line from which a setting gets its value.
@@ -290,37 +301,47 @@ pub(crate) fn config_check_output(mut command: Command) -> Result<String, PgErro
 /// Finds the lines of `file` that prevented a start, each with its error message, in a log of any language. Returns
 /// nothing unless the log also reports that the file could not be loaded.
 fn rejected_hba_lines(log: &str, file: &str) -> Vec<(usize, String)> {
-    let text_after_severity = |line: &str| line.split_once(":  ").map(|(_, text)| text.to_owned());
-    // Remove the path first, because it may contain digits.
-    let line_number_in = |text: &str| {
-        let rest = text.replace(file, " ");
-        rest.split(|c: char| !c.is_ascii_digit())
-            .find_map(|digits| digits.parse().ok())
-    };
-    // The server warns about these entries if they cannot match, as without `ssl`, but still accepts them.
-    let is_warning = |line: &&str| line.contains("hostssl") || line.contains("hostgssenc");
     let lines: Vec<&str> = log.lines().collect();
-    let (mut found, mut load_failed) = (Vec::new(), false);
+    let mut found = Vec::new();
+    let mut load_failed = false;
     for (at, line) in lines.iter().enumerate() {
         // Some versions omit the directory in the final message.
-        let Some(text) = text_after_severity(line).filter(|text| text.contains("pg_hba.conf")) else {
+        let Some(message) = message_of(line).filter(|message| message.contains("pg_hba.conf")) else {
             continue;
         };
-        // A message with a line number locates an error, whose text is on the preceding log line. A message without one
-        // is the final "could not load".
-        match line_number_in(&text) {
-            // A warning is one or two lines earlier, depending on whether it has a hint.
-            Some(_) if lines[at.saturating_sub(2)..at].iter().any(is_warning) => {}
-            Some(number) => {
-                let why = at
-                    .checked_sub(1)
-                    .and_then(|before| text_after_severity(lines[before]));
-                found.push((number, why.unwrap_or_default()));
-            }
-            None => load_failed = true,
+        // Only the final "could not load" has no line number.
+        let Some(number) = line_number_in(message, file) else {
+            load_failed = true;
+            continue;
+        };
+        // This message locates an error, whose text is on the preceding log line.
+        let preceding = &lines[..at];
+        if !ends_with_warning(preceding) {
+            let why = preceding.last().copied().and_then(message_of);
+            found.push((number, why.unwrap_or_default().to_owned()));
         }
     }
     if load_failed { found } else { Vec::new() }
+}
+
+/// Returns the text after the severity of a log line.
+fn message_of(log_line: &str) -> Option<&str> {
+    log_line.split_once(":  ").map(|(_, text)| text)
+}
+
+/// Returns the first number in a `message` about `file`.
+fn line_number_in(message: &str, file: &str) -> Option<usize> {
+    // Remove the path first, because it may contain digits.
+    let rest = message.replace(file, " ");
+    rest.split(|c: char| !c.is_ascii_digit())
+        .find_map(|digits| digits.parse().ok())
+}
+
+/// Returns whether the last message in `log_lines` is about an entry that cannot match, such as `hostssl` without
+/// `ssl`. The server still accepts that entry. The warning has one or two lines, depending on whether it has a hint.
+fn ends_with_warning(log_lines: &[&str]) -> bool {
+    let mut last_two = log_lines.iter().rev().take(2);
+    last_two.any(|line| line.contains("hostssl") || line.contains("hostgssenc"))
 }
 
 #[cfg(test)]

@@ -52,6 +52,13 @@ const DYNAMIC_PARAMETERS: [&str; 7] = [
     "restart_after_crash",
 ];
 
+/// Whether a reload follows a change of the configuration files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Files {
+    Changed,
+    Unchanged,
+}
+
 /// The attempt to repair a configuration that is slow to take effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Repair {
@@ -107,12 +114,13 @@ impl Reloader<'_> {
             true => instance.config_files().flush_settings_content(),
             false => instance.config_files().flush_configuration(),
         };
+        let files = if changed { Files::Changed } else { Files::Unchanged };
         // Flush the files to disk while the server reloads.
         let (flushed, applied) = tokio::join!(
             self.instance
                 .run_blocking(flush)
                 .detail("flush the configuration"),
-            self.reload_and_confirm(conf, &postmaster, changed, confirmed)
+            self.reload_and_confirm(conf, &postmaster, files, confirmed)
                 .detail("reload")
         );
         applied?;
@@ -142,16 +150,8 @@ impl Reloader<'_> {
         conf: &ServerConf,
         postmaster: &Postmaster,
     ) -> Result<bool, PgError> {
-        let differs_only_in_admission = |before: &ServerConf| {
-            let admitting = ServerConf {
-                refuse_clients: false,
-                login_block: None,
-                ..before.clone()
-            };
-            before.refuse_clients && admitting == *conf
-        };
         let confirmed = self.instance.conf_state().confirmed().filter(|confirmed| {
-            confirmed.postmaster == postmaster.pid && differs_only_in_admission(&confirmed.conf)
+            confirmed.postmaster == postmaster.pid && differs_only_in_admission(&confirmed.conf, conf)
         });
         // The fast path is only for a primary (no `upstream`) whose confirmed configuration is `conf` with clients
         // refused.
@@ -163,20 +163,19 @@ impl Reloader<'_> {
             .run_blocking(move |instance| instance.config_files().write_admission_files(&wanted))
             .detail("write the admission")
             .await?;
-        // Files have just been written, so `files_changed` is true.
-        self.reload_and_confirm(conf, postmaster, true, confirmed)
+        self.reload_and_confirm(conf, postmaster, Files::Changed, confirmed)
             .detail("reload")
             .await?;
         Ok(true)
     }
 
-    /// Reloads the server and confirms that `conf` is in effect. If `files_changed`, it also checks the entries of
+    /// Reloads the server and confirms that `conf` is in effect. After a change, it also checks the entries of
     /// `pg_hba.conf`. `confirmed` is the previously confirmed configuration.
     async fn reload_and_confirm(
         self,
         conf: &ServerConf,
         postmaster: &Postmaster,
-        files_changed: bool,
+        files: Files,
         confirmed: Option<ConfirmedConf>,
     ) -> Result<(), PgError> {
         // No configuration counts as confirmed until every step below has succeeded.
@@ -196,11 +195,8 @@ impl Reloader<'_> {
             .as_ref()
             .and_then(|before| admitted_clients(&before.conf, conf));
         let previous_standby_names = confirmed.map(|confirmed| confirmed.conf.synchronous_standby_names);
-        // Determine whether a process with the old settings could acknowledge a commit. A single PID means that there
-        // is no startup process, so the server is a primary. On a standby or during a promotion, no process could. Nor
-        // could one under the "unsatisfiable" rule, a `synchronous_standby_names` that no standby can meet.
         let may_acknowledge_commits =
-            priority_pids.len() == 1 && previous_standby_names != Some(SyncRule::unsatisfiable());
+            could_acknowledge_commits(&priority_pids, previous_standby_names.as_ref());
         // If safety depends on the reload, wait until the postmaster has signaled all its children. Otherwise it is
         // enough to signal the processes of `RELOAD_FIRST` directly.
         if may_acknowledge_commits || conf.refuse_clients {
@@ -213,7 +209,7 @@ impl Reloader<'_> {
         self.wait_until_in_effect(conf, &wanted).await?;
         // Invalidate the cached list of settings that need a restart.
         self.instance.memory().settings_changed();
-        if files_changed {
+        if files == Files::Changed {
             self.disable_invalid_hba_entries(conf).await?;
         }
         if conf.refuse_clients {
@@ -463,9 +459,28 @@ impl Reloader<'_> {
     }
 }
 
+/// Returns whether a process with the old settings could acknowledge a commit. `priority_pids` is the result of
+/// [`RELOAD_FIRST`], and `standby_names` the old `synchronous_standby_names`, if it is known.
+fn could_acknowledge_commits(priority_pids: &[i32], standby_names: Option<&String>) -> bool {
+    // A standby, or a server that is being promoted, also has a startup process.
+    let is_primary = priority_pids.len() == 1;
+    // No standby can meet the "unsatisfiable" rule, so every commit waits.
+    is_primary && standby_names != Some(&SyncRule::unsatisfiable())
+}
+
 /// Returns whether a server with `conf` can neither confirm another server's commits nor acknowledge its own.
 fn is_detached(conf: &ServerConf) -> bool {
     conf.upstream.is_none() && conf.synchronous_standby_names == SyncRule::unsatisfiable()
+}
+
+/// Returns whether `before` rejects clients, and is otherwise equal to `conf`, which accepts them.
+fn differs_only_in_admission(before: &ServerConf, conf: &ServerConf) -> bool {
+    let admitting = ServerConf {
+        refuse_clients: false,
+        login_block: None,
+        ..before.clone()
+    };
+    before.refuse_clients && admitting == *conf
 }
 
 /// Returns whether the server admitted clients under `before`, as far as `conf` is concerned, or `None` if that is

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use pg_formats::relevant_lines;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 /// The file with the last working settings, in the agent's state directory.
 const LAST_GOOD_FILE: &str = "server-settings.json";
@@ -84,12 +85,45 @@ pub(crate) struct StartAttempts(Mutex<AttemptState>);
 /// `withheld`.
 #[derive(Default)]
 struct AttemptState {
-    /// The last working settings. The outer `None` means that the file has not been read yet.
-    good: Option<Option<OperatorSettings>>,
+    /// The last working settings, if any are known.
+    good: Option<OperatorSettings>,
+    /// Whether `good` is current, so that [`LAST_GOOD_FILE`] need not be read.
+    is_good_loaded: bool,
     /// The settings of the latest start, until that server accepts connections.
     tried: Option<OperatorSettings>,
-    /// The settings with which a server failed to start, and its error message.
-    withheld: Option<(OperatorSettings, String)>,
+    withheld: Option<Withheld>,
+}
+
+/// Settings that are not applied, because a server has failed to start with them.
+struct Withheld {
+    settings: OperatorSettings,
+    /// The server's error message.
+    why: String,
+}
+
+impl AttemptState {
+    /// Reads the last working settings from `path`, unless they are current.
+    fn load_good(&mut self, path: &Path) {
+        if !self.is_good_loaded {
+            self.good = std::fs::read(path)
+                .ok()
+                .and_then(|text| serde_json::from_slice(&text).ok());
+            self.is_good_loaded = true;
+        }
+    }
+
+    fn set_good(&mut self, settings: OperatorSettings) {
+        self.good = Some(settings);
+        self.is_good_loaded = true;
+    }
+
+    /// Returns the last working settings if `wanted` are withheld, and otherwise `wanted`.
+    fn settings_to_apply(&self, wanted: OperatorSettings) -> OperatorSettings {
+        match (&self.withheld, &self.good) {
+            (Some(withheld), Some(good)) if withheld.settings == wanted => good.clone(),
+            _ => wanted,
+        }
+    }
 }
 
 impl UserSettings<'_> {
@@ -97,11 +131,7 @@ impl UserSettings<'_> {
     /// start with those.
     pub(crate) fn operator_settings(self, conf: &ServerConf) -> OperatorSettings {
         let wanted = self.wanted_settings(conf);
-        let attempts = self.start_attempts.0.lock();
-        match (&attempts.withheld, &attempts.good) {
-            (Some((withheld, _)), Some(Some(good))) if *withheld == wanted => good.clone(),
-            _ => wanted,
-        }
+        self.start_attempts.0.lock().settings_to_apply(wanted)
     }
 
     fn wanted_settings(self, conf: &ServerConf) -> OperatorSettings {
@@ -148,6 +178,7 @@ impl UserSettings<'_> {
                 .is_some_and(|(_, value)| !super::owned_settings::same_value(value, cluster_value))
         });
         let has_entries = |lines: &[String]| lines.iter().any(|line| !line.trim_start().starts_with('#'));
+        // The node's entries come first, so they can hide those of the cluster.
         let precedes = has_entries(&self.config.hba) && has_entries(&conf.settings.hba);
         let hba = precedes.then(|| "postgres.hba".to_owned());
         differing.map(|(name, _)| name.clone()).chain(hba).collect()
@@ -172,43 +203,37 @@ impl UserSettings<'_> {
     pub(crate) fn choose_settings(self, conf: &ServerConf) {
         let wanted = self.wanted_settings(conf);
         let path = self.config.state_dir.join(LAST_GOOD_FILE);
-        let mut attempts = self.start_attempts.0.lock();
-        let state = &mut *attempts;
-        let good = state.good.get_or_insert_with(|| {
-            let text = std::fs::read(&path).ok()?;
-            serde_json::from_slice(&text).ok()
-        });
+        let mut state = self.start_attempts.0.lock();
+        state.load_good(&path);
         // A server that the agent stopped is no evidence that its settings are bad.
-        let failed_settings = state
-            .tried
-            .take()
-            .filter(|_| self.instance.process().last_unexpected_exit().is_some());
-        // If the wanted settings just failed and differ from the last working ones, withhold them.
-        match (failed_settings, good) {
-            (Some(tried), Some(good)) if tried == wanted && *good != wanted => {
-                let why = exit_reason(&self.instance.server_logs().log_of_last_start());
-                tracing::error!(
-                    settings = wanted.describe_differences(good),
-                    why,
-                    "could not start the server; retrying with the last working settings"
-                );
-                state.withheld = Some((wanted.clone(), why));
-            }
-            // The settings were not the cause.
-            (Some(_), _) => state.withheld = None,
-            (None, _) => {}
-        }
-        // The operator has changed the settings since the failure, so try the new ones.
-        if state
-            .withheld
-            .as_ref()
-            .is_some_and(|(withheld, _)| *withheld != wanted)
+        if let Some(failed) = state.tried.take()
+            && self.instance.process().last_unexpected_exit().is_some()
         {
-            state.withheld = None;
+            let withheld = match &state.good {
+                Some(good) if failed == wanted && *good != wanted => Some(self.withhold(failed, good)),
+                // The settings were not the cause.
+                _ => None,
+            };
+            state.withheld = withheld;
         }
-        // Record what the coming start uses: the last working settings while the wanted ones are withheld.
-        let good = state.good.clone().flatten().filter(|_| state.withheld.is_some());
-        state.tried = Some(good.unwrap_or(wanted));
+        // If the operator has changed the settings since the failure, try the new ones.
+        state.withheld.take_if(|withheld| withheld.settings != wanted);
+        let chosen = state.settings_to_apply(wanted);
+        state.tried = Some(chosen);
+    }
+
+    /// Logs that the server did not start with the `failed` settings, and finds the reason in its log.
+    fn withhold(self, failed: OperatorSettings, good: &OperatorSettings) -> Withheld {
+        let why = exit_reason(&self.instance.server_logs().log_of_last_start());
+        tracing::error!(
+            settings = failed.describe_differences(good),
+            why,
+            "could not start the server; retrying with the last working settings"
+        );
+        Withheld {
+            settings: failed,
+            why,
+        }
     }
 
     /// Records that the latest server accepts connections, so its settings work.
@@ -216,12 +241,12 @@ impl UserSettings<'_> {
         let Some(tried) = self.start_attempts.0.lock().tried.take() else {
             return;
         };
-        if self.start_attempts.0.lock().good.as_ref() == Some(&Some(tried.clone())) {
+        if self.start_attempts.0.lock().good.as_ref() == Some(&tried) {
             return;
         }
         let path = self.config.state_dir.join(LAST_GOOD_FILE);
         let text = serde_json::to_vec(&tried).unwrap_or_default();
-        self.start_attempts.0.lock().good = Some(Some(tried));
+        self.start_attempts.0.lock().set_good(tried);
         // Write in the background. If this fails, the next agent merely has no settings to fall back on.
         std::thread::spawn(move || {
             if let Err(error) = durable::replace(&path, &text) {
@@ -265,11 +290,11 @@ impl UserSettings<'_> {
         self.start_attempts.0.lock().withheld.as_ref()?;
         let wanted = self.wanted_settings(&self.instance.conf_state().last_conf()?);
         let attempts = self.start_attempts.0.lock();
-        let (withheld, why) = attempts
+        let withheld = attempts
             .withheld
             .as_ref()
-            .filter(|(withheld, _)| *withheld == wanted)?;
-        Some(read(withheld, attempts.good.as_ref()?.as_ref()?, why))
+            .filter(|withheld| withheld.settings == wanted)?;
+        Some(read(&withheld.settings, attempts.good.as_ref()?, &withheld.why))
     }
 }
 

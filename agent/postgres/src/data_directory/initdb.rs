@@ -28,54 +28,47 @@ impl DataDirectory<'_> {
     async fn initdb_inner(self) -> Result<SystemId, PgError> {
         let _claim = self.claim("initialize the data directory", "initdb")?;
         self.require_absent()?;
-        let mut locales = LOCALES.into_iter();
-        loop {
-            let Some(locale) = locales.next() else {
-                return Err(PgError::Setting {
-                    name: "locale".to_owned(),
-                    why: format!("none of these locales is installed: {}", LOCALES.join(", ")),
-                });
-            };
+        for locale in LOCALES {
             let staging_dir = self.create_staging_dir()?;
-            let program = Program::new("initdb")
-                .arg("--pgdata")
-                .arg(&staging_dir)
-                .arg(format!("--username={}", self.config.superuser))
-                .arg("--data-checksums")
-                .arg("--encoding=UTF8")
-                .arg(format!("--locale={locale}"))
-                .arg("--auth-local=peer")
-                .arg("--auth-host=scram-sha-256");
-            // The new cluster of a major upgrade is initialized with options that match the old cluster.
-            let old_server_options = self
-                .instance
-                .old_server()
-                .map(|old| old.initdb.as_slice())
-                .unwrap_or_default();
-            let options = &self.config.initdb_options;
-            let program = old_server_options
-                .iter()
-                .chain(options)
-                .fold(program, Program::arg);
+            let program = self.initdb_program(&staging_dir, locale);
             match self.instance.programs().run(program, |_| false).await {
-                Ok(_) => {
-                    // Record the operator's limits in the control file instead of the defaults.
-                    self.instance
-                        .config_files()
-                        .record_limits(&staging_dir, &self.config.parameters)
-                        .await?;
-                    self.install_data_dir(&staging_dir)?;
-                }
-                Err(PgError::Program {
-                    output: initdb_output,
-                    ..
-                }) if initdb_output.contains("invalid locale") && initdb_output.contains(locale) => {
-                    continue;
-                }
+                Ok(_) => {}
+                Err(error) if rejects_locale(&error, locale) => continue,
                 Err(error) => return Err(error),
             }
+            // Record the operator's limits in the control file instead of the defaults.
+            self.instance
+                .config_files()
+                .record_limits(&staging_dir, &self.config.parameters)
+                .await?;
+            self.install_data_dir(&staging_dir)?;
             return Ok(self.existing_control()?.file.system_id);
         }
+        Err(PgError::Setting {
+            name: "locale".to_owned(),
+            why: format!("none of these locales is installed: {}", LOCALES.join(", ")),
+        })
+    }
+
+    /// Returns the command that initializes `staging_dir`.
+    fn initdb_program(self, staging_dir: &Path, locale: &str) -> Program {
+        let program = Program::new("initdb")
+            .arg("--pgdata")
+            .arg(staging_dir)
+            .arg(format!("--username={}", self.config.superuser))
+            .arg("--data-checksums")
+            .arg("--encoding=UTF8")
+            .arg(format!("--locale={locale}"))
+            .arg("--auth-local=peer")
+            .arg("--auth-host=scram-sha-256");
+        // The new cluster of a major upgrade is initialized with options that match the old cluster.
+        let old_server_options = self
+            .instance
+            .old_server()
+            .map(|old| old.initdb.as_slice())
+            .unwrap_or_default();
+        let options = old_server_options.iter().chain(&self.config.initdb_options);
+        options.fold(program, Program::arg)
     }
 
     /// Fails unless the data directory is missing or empty.
@@ -144,4 +137,9 @@ impl DataDirectory<'_> {
         self.data_dir_replaced();
         self.discard_saved_node_files()
     }
+}
+
+/// Returns whether `initdb` has failed because `locale` is not installed.
+fn rejects_locale(error: &PgError, locale: &str) -> bool {
+    matches!(error, PgError::Program { output, .. } if output.contains("invalid locale") && output.contains(locale))
 }

@@ -1,4 +1,7 @@
-//! Detects `pg_resetwal`, and makes the data directory usable again: no standby accepts its control file.
+//! Detects that an operator has run `pg_resetwal`, and makes the data directory usable again.
+//!
+//! A reset records `wal_level = minimal` in the control file, with which no server starts as a standby. The first start
+//! as a primary erases that evidence, so `pg_wal` is also searched for the checkpoint that the reset has written.
 
 use super::control_file::ControlData;
 use super::durable_file;
@@ -10,13 +13,28 @@ use pg_formats::{ControlState, Lsn, Position};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+/// The operator creates this file in the data directory to accept a reset, and the data loss that it may cause.
 const ACCEPT_SIGNAL: &str = "accept-reset.signal";
+/// The offsets of `xlp_pageaddr` and `xlp_rem_len` in a WAL page header.
+const PAGE_ADDRESS_OFFSET: u64 = 8;
+const CONTINUED_BYTES_OFFSET: u64 = 16;
+/// The offset of `xl_prev` in a WAL record, which begins with its length.
+const PREVIOUS_RECORD_OFFSET: u64 = 8;
 
-/// Remembers the result of the search in `pg_wal` for the latest checkpoint, because a reset writes a new one.
+/// Caches the search in `pg_wal`. A reset writes a new checkpoint, so the result holds until the checkpoint changes.
 #[derive(Default)]
-pub(crate) struct ResetDetector(parking_lot::Mutex<Option<(Lsn, Option<Position>)>>);
+pub(crate) struct ResetDetector(parking_lot::Mutex<Option<Search>>);
+
+#[derive(Clone, Copy)]
+struct Search {
+    /// The control file's checkpoint at the time of the search.
+    latest_checkpoint: Lsn,
+    /// The checkpoint that a reset has written, if one was found.
+    reset_checkpoint: Option<Position>,
+}
 
 impl ResetDetector {
+    /// Returns `None` unless the data directory shows a reset.
     pub(crate) fn observe(&self, data_dir: &Path, control: &ControlData) -> Option<WalReset> {
         let checkpoint = match control.file.state {
             _ if control.is_reset => None,
@@ -32,14 +50,19 @@ impl ResetDetector {
         })
     }
 
+    /// Returns the checkpoint that a reset has written, if it is on the current timeline and not part of a backup.
     fn reset_checkpoint(&self, data_dir: &Path, control: &ControlData) -> Option<Position> {
+        let latest_checkpoint = control.file.checkpoint;
         let mut cached = self.0.lock();
-        if cached.is_none_or(|(at, _)| at != control.file.checkpoint) {
-            *cached = first_record_without_predecessor(data_dir, control)
-                .ok()
-                .map(|found| (control.file.checkpoint, found));
+        if cached.is_none_or(|search| search.latest_checkpoint != latest_checkpoint) {
+            // A failed search is not cached.
+            let searched = first_record_without_predecessor(data_dir, control).ok();
+            *cached = searched.map(|reset_checkpoint| Search {
+                latest_checkpoint,
+                reset_checkpoint,
+            });
         }
-        let found = cached.and_then(|(_, found)| found)?;
+        let found = cached.and_then(|search| search.reset_checkpoint)?;
         (found.timeline == control.file.newest_timeline() && !super::data_id::is_unrecovered(data_dir))
             .then_some(found)
     }
@@ -57,20 +80,23 @@ fn first_record_without_predecessor(
             let (timeline, start) = parse_segment_name(entry.file_name().to_str()?, control.segment_size)?;
             Some((start, timeline, entry.path()))
         });
-    let Some((start, timeline, path)) = segments
-        .min()
-        .filter(|(start, ..)| start.0 > control.segment_size)
-    else {
+    let Some((start, timeline, path)) = segments.min() else {
         return Ok(None);
     };
+    let is_from_initdb = start.0 <= control.segment_size;
+    if is_from_initdb {
+        return Ok(None);
+    }
     let file = os_account::open(path)?;
-    let word = |offset: u64| {
+    let read_u64 = |offset: u64| {
         let mut bytes = [0; 8];
         file.read_exact_at(&mut bytes, offset)
             .map(|()| u64::from_ne_bytes(bytes))
     };
-    let (page_address, continued_bytes) = (word(8)?, word(16)?);
-    let (length, previous) = (word(SEGMENT_HEADER)?, word(SEGMENT_HEADER + 8)?);
+    let page_address = read_u64(PAGE_ADDRESS_OFFSET)?;
+    let continued_bytes = read_u64(CONTINUED_BYTES_OFFSET)?;
+    let length = read_u64(SEGMENT_HEADER)?;
+    let previous = read_u64(SEGMENT_HEADER + PREVIOUS_RECORD_OFFSET)?;
     let is_first = page_address == start.0 && continued_bytes == 0 && length != 0 && previous == 0;
     let lsn = Lsn(start.0 + SEGMENT_HEADER);
     Ok(is_first.then_some(Position { timeline, lsn }))

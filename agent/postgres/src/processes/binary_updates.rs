@@ -11,8 +11,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-/// The inode, size and modification time of a file.
-type FileStamp = (u64, u64, i64);
+/// The metadata that changes when a file is replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FileStamp {
+    inode: u64,
+    size: u64,
+    modified: i64,
+}
 
 const POSTGRES: &str = "postgres";
 
@@ -52,19 +57,34 @@ impl Inspector {
             return Some(update.into_iter().collect());
         }
         if self.postmaster != running.postmaster {
-            let maps = std::fs::read(format!("/proc/{}/maps", running.postmaster)).ok()?;
-            self.loaded = loaded_files(&String::from_utf8_lossy(&maps), &running.preloaded)
-                .map(|(path, is_deleted)| (path.to_owned(), stamp(path).filter(|_| !is_deleted)))
-                .collect();
-            self.postmaster = running.postmaster;
+            self.record_loaded_files(running)?;
         }
-        // A file that was removed without a replacement is no reason to restart.
-        let replaced = self
-            .loaded
-            .iter()
-            .filter(|(path, loaded)| stamp(path).is_some_and(|now| Some(now) != **loaded));
-        let names = replaced.filter_map(|(path, _)| Some(format!("updated {}", path.file_name()?.to_str()?)));
-        Some(names.collect())
+        Some(self.replaced_files())
+    }
+
+    /// Records the files that a new postmaster has loaded. Returns `None` if they cannot be listed.
+    fn record_loaded_files(&mut self, running: &RunningCode) -> Option<()> {
+        let maps = std::fs::read(format!("/proc/{}/maps", running.postmaster)).ok()?;
+        let maps = String::from_utf8_lossy(&maps);
+        self.loaded.clear();
+        for file in loaded_files(&maps, &running.preloaded) {
+            let loaded_stamp = if file.is_deleted { None } else { stamp(file.path) };
+            self.loaded.insert(file.path.to_owned(), loaded_stamp);
+        }
+        self.postmaster = running.postmaster;
+        Some(())
+    }
+
+    /// Describes the loaded files that were replaced. One that was removed without a replacement is no reason to restart.
+    fn replaced_files(&self) -> Vec<String> {
+        let mut descriptions = Vec::new();
+        for (path, loaded_stamp) in &self.loaded {
+            let is_replaced = stamp(path).is_some_and(|current| Some(current) != *loaded_stamp);
+            if is_replaced && let Some(name) = path.file_name().and_then(|name| name.to_str()) {
+                descriptions.push(format!("updated {name}"));
+            }
+        }
+        descriptions
     }
 
     /// Returns the version of the binary, which is run only if the file has changed. The file can be missing during a
@@ -80,22 +100,36 @@ impl Inspector {
 
 fn stamp(path: &Path) -> Option<FileStamp> {
     let file = std::fs::metadata(path).ok()?;
-    Some((file.ino(), file.size(), file.mtime()))
+    Some(FileStamp {
+        inode: file.ino(),
+        size: file.size(),
+        modified: file.mtime(),
+    })
 }
 
-/// Finds the binary and the `preloaded` libraries in `maps`, the text of `/proc/PID/maps`. Returns each path, and
-/// whether the mapped file has been deleted.
-fn loaded_files<'a>(maps: &'a str, preloaded: &'a str) -> impl Iterator<Item = (&'a Path, bool)> {
-    let stem = |name: &'a str| name.rsplit('/').next()?.split(".so").next();
+/// A file that a process has mapped into its memory.
+struct MappedFile<'a> {
+    path: &'a Path,
+    is_deleted: bool,
+}
+
+/// Finds the binary and the `preloaded` libraries in `maps`, the text of `/proc/PID/maps`.
+fn loaded_files<'a>(maps: &'a str, preloaded: &'a str) -> impl Iterator<Item = MappedFile<'a>> {
     let libraries = preloaded.split(',').map(|name| name.trim().trim_matches('"'));
-    let wanted: Vec<&str> = libraries.filter_map(stem).chain([POSTGRES]).collect();
+    let wanted: Vec<&str> = libraries.filter_map(library_name).chain([POSTGRES]).collect();
     maps.lines().filter_map(move |line| {
         let mapped = line.get(line.find('/')?..)?;
         let path = mapped.strip_suffix(" (deleted)").unwrap_or(mapped);
-        wanted
-            .contains(&stem(path)?)
-            .then(|| (Path::new(path), path != mapped))
+        wanted.contains(&library_name(path)?).then(|| MappedFile {
+            path: Path::new(path),
+            is_deleted: path != mapped,
+        })
     })
+}
+
+/// Returns the file name in `path` without its `.so` suffix.
+fn library_name(path: &str) -> Option<&str> {
+    path.rsplit('/').next()?.split(".so").next()
 }
 
 impl Observer<'_> {
@@ -136,7 +170,9 @@ mod tests {
             7f04-7f05 r-xp 00000000 08:01 14 /usr/lib/libssl.so.3 (deleted)\n\
             7f06-7f07 rw-s 00000000 00:01 15 /dev/zero (deleted)\n\
             7f08-7f09 rw-p 00000000 00:00 0 [heap]\n";
-        let found: Vec<_> = loaded_files(maps, "pg_cron, \"$libdir/pgaudit.so\"").collect();
+        let found: Vec<_> = loaded_files(maps, "pg_cron, \"$libdir/pgaudit.so\"")
+            .map(|file| (file.path, file.is_deleted))
+            .collect();
         let expected = [
             (Path::new("/usr/lib/postgresql/15/bin/postgres"), false),
             (Path::new("/opt/my libs/pg_cron.so"), true),

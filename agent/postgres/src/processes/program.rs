@@ -38,7 +38,8 @@ impl Program {
         }
     }
 
-    /// Returns the server in single-user mode, to which the login block would apply too.
+    /// Returns the server in single-user mode. It bypasses the [login block](pg_client::login_block) of a major upgrade,
+    /// which would apply to that mode too.
     pub fn single_user(data_dir: &Path) -> Program {
         let program = Program::new("postgres").arg("--single").arg("-D").arg(data_dir);
         program.arg("-c").arg(pg_client::login_block::BYPASS)
@@ -90,35 +91,9 @@ impl Programs<'_> {
             Some(dir) => dir.join(program.name),
             None => self.binaries.program(program.name),
         };
-        let process_error = |action: &str| {
-            let action = format!("{action} {}", path.display());
-            move |source| PgError::Process { action, source }
-        };
         let log = self.transcript_path(program.name);
         let mut transcript = std::fs::File::create(&log).map_err(PgError::file("create", &log))?;
-        let (reader, writer) = std::io::pipe().map_err(process_error("open a pipe for"))?;
-        let mut command = self.program_command(&path);
-        command
-            .args(&program.args)
-            // pg_rewind runs restore_command.
-            .envs(self.account.environment.variables())
-            .envs(program.env.iter().map(|(k, v)| (k, v)));
-        command
-            .stdin(Stdio::null())
-            .stdout(writer.try_clone().map_err(process_error("open a pipe for"))?)
-            .stderr(writer);
-        if let Some(dir) = &program.working_dir {
-            command.current_dir(dir);
-        }
-        let mut command = tokio::process::Command::from(command);
-        let mut child = command
-            .kill_on_drop(true)
-            .spawn()
-            .map_err(process_error("start"))?;
-        // The command holds the write end of the pipe, which must be closed for the output to end.
-        drop(command);
-        let mut reader =
-            pipe::Receiver::from_owned_fd(OwnedFd::from(reader)).map_err(process_error("read from"))?;
+        let (mut child, mut reader) = self.spawn_piped(&program, &path)?;
         let mut lines = LineSplitter::default();
         let mut output = String::new();
         let mut buffer = vec![0; 8192];
@@ -126,7 +101,7 @@ impl Programs<'_> {
             let length = reader
                 .read(&mut buffer)
                 .await
-                .map_err(process_error("read from"))?;
+                .map_err(process_error("read from", &path))?;
             for line in lines.feed(&buffer[..length]) {
                 if is_progress_line(&line) {
                     continue;
@@ -141,17 +116,11 @@ impl Programs<'_> {
                 break;
             }
         }
-        let status = child.wait().await.map_err(process_error("wait for"))?;
+        let status = child.wait().await.map_err(process_error("wait for", &path))?;
         if status.success() {
             return Ok(output);
         }
-        let last_lines: Vec<&str> = output
-            .lines()
-            .rev()
-            .filter(|line| !line.trim().is_empty())
-            .take(4)
-            .collect();
-        let tail = last_lines.into_iter().rev().collect::<Vec<_>>().join(" | ");
+        let tail = last_lines(&output);
         Err(PgError::Program {
             program: program.name,
             status: status.to_string(),
@@ -162,9 +131,57 @@ impl Programs<'_> {
         })
     }
 
+    /// Starts `program` from `path`. Returns the process, and a pipe with its standard output and standard error.
+    fn spawn_piped(
+        self,
+        program: &Program,
+        path: &Path,
+    ) -> Result<(tokio::process::Child, pipe::Receiver), PgError> {
+        let (reader, writer) = std::io::pipe().map_err(process_error("open a pipe for", path))?;
+        let mut command = self.program_command(path);
+        command
+            .args(&program.args)
+            // pg_rewind runs restore_command.
+            .envs(self.account.environment.variables())
+            .envs(program.env.iter().map(|(k, v)| (k, v)));
+        command
+            .stdin(Stdio::null())
+            .stdout(
+                writer
+                    .try_clone()
+                    .map_err(process_error("open a pipe for", path))?,
+            )
+            .stderr(writer);
+        if let Some(dir) = &program.working_dir {
+            command.current_dir(dir);
+        }
+        let mut command = tokio::process::Command::from(command);
+        let child = command
+            .kill_on_drop(true)
+            .spawn()
+            .map_err(process_error("start", path))?;
+        // The command holds the write end of the pipe, which must be closed for the output to end.
+        drop(command);
+        let reader =
+            pipe::Receiver::from_owned_fd(OwnedFd::from(reader)).map_err(process_error("read from", path))?;
+        Ok((child, reader))
+    }
+
     pub(crate) fn transcript_path(self, program: &str) -> PathBuf {
         self.config.state_dir.join(format!("{program}.log"))
     }
+}
+
+/// Returns a closure for `map_err` that adds the failed action and the program's path to an I/O error.
+fn process_error(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> PgError + use<> {
+    let action = format!("{action} {}", path.display());
+    move |source| PgError::Process { action, source }
+}
+
+/// Joins the last four lines of `output` that are not blank.
+fn last_lines(output: &str) -> String {
+    let lines: Vec<&str> = output.lines().filter(|line| !line.trim().is_empty()).collect();
+    lines[lines.len().saturating_sub(4)..].join(" | ")
 }
 
 /// Splits output at line ends and at the carriage returns of progress reports.

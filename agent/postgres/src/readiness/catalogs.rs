@@ -2,9 +2,10 @@
 //! libraries that are set for roles and databases, and the locales of databases and collations. Also finds the
 //! collations whose version on this machine is not the one that the catalogs record.
 //!
-//! Most of these are recorded per database, so a scan logs in to one database in each round, or to several while some
-//! have never been visited. It skips the databases whose change marker is the same as at its last visit. A successor
-//! need not offer what the primary never had.
+//! Most of these are recorded per database. A *scan* therefore *visits* (logs in to) one database in each round of
+//! checks, or several while some have never been visited. It skips a database whose *change marker*, a value that is
+//! cheap to query, is the same as at its last visit. A library or locale that is missing on this machine is omitted,
+//! because a successor need not offer what the primary never had.
 
 use super::libraries::{Library, Loader};
 use super::{RECHECK_INTERVAL, locales, wait_for};
@@ -108,7 +109,8 @@ impl Requirements {
 
 /// What a scan has found in one database.
 struct Visit {
-    marker: String,
+    /// The database's change marker at that time. `None` forces another visit.
+    marker: Option<String>,
     at: Instant,
     libraries: BTreeSet<String>,
     locales: BTreeSet<String>,
@@ -116,18 +118,37 @@ struct Visit {
     refreshes: Vec<String>,
 }
 
+impl Visit {
+    /// Returns whether the database must be visited again, now that its change marker is `marker`.
+    fn is_outdated(&self, marker: &str) -> bool {
+        self.marker.as_deref() != Some(marker)
+            || !self.refreshes.is_empty()
+            || self.at.elapsed() >= RECHECK_INTERVAL
+    }
+}
+
+/// A database that the current scan has yet to visit.
+struct PendingDatabase {
+    name: String,
+    marker: String,
+}
+
+/// A scan starts over when this changes.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct ScannedServer {
     postmaster: Option<i32>,
     is_primary: bool,
 }
 
+/// The progress and the findings of the periodic scan.
 #[derive(Default)]
 pub(super) struct CatalogScan {
-    /// The databases that the current scan has yet to visit, each with its change marker.
-    pending: Vec<(String, String)>,
-    /// The databases in the latest listing, each with the error of its visit.
-    databases: Option<BTreeMap<String, Option<String>>>,
+    pending: Vec<PendingDatabase>,
+    /// The databases in the latest listing. `None` before the first one.
+    databases: Option<BTreeSet<String>>,
+    /// The error of each visit that has failed since that listing, by database.
+    errors: BTreeMap<String, String>,
+    /// The last successful visit of each database.
     visits: BTreeMap<String, Visit>,
     last_step: Option<Instant>,
     server: ScannedServer,
@@ -145,18 +166,7 @@ impl CatalogScan {
     /// Checks that this machine sorts text as the one on which the indexes were built.
     pub(super) fn check_collation_versions(&self) -> Verdict {
         let Some((database, visit)) = self.visits.iter().find(|(_, it)| !it.refreshes.is_empty()) else {
-            let Some(databases) = &self.databases else {
-                return Err(Problem::unknown("the databases have not been listed yet"));
-            };
-            let unvisited = databases
-                .iter()
-                .find(|(name, _)| !self.visits.contains_key(*name));
-            return unvisited.map_or(Ok(()), |(name, error)| {
-                let why = error.as_deref().unwrap_or("its turn has not come yet");
-                Err(Problem::unknown(format!(
-                    "database \"{name}\" has not been queried: {why}"
-                )))
-            });
+            return self.require_all_visited();
         };
         Err(Problem::failed(
             format!(
@@ -171,6 +181,23 @@ impl CatalogScan {
         ))
     }
 
+    /// Fails with an unknown result until every database has been visited.
+    fn require_all_visited(&self) -> Verdict {
+        let Some(databases) = &self.databases else {
+            return Err(Problem::unknown("the databases have not been listed yet"));
+        };
+        let Some(name) = databases.iter().find(|name| !self.visits.contains_key(*name)) else {
+            return Ok(());
+        };
+        let why = self
+            .errors
+            .get(name)
+            .map_or("its turn has not come yet", String::as_str);
+        Err(Problem::unknown(format!(
+            "database \"{name}\" has not been queried: {why}"
+        )))
+    }
+
     fn collect(&self, names: fn(&Visit) -> &BTreeSet<String>) -> Vec<String> {
         let all: BTreeSet<&String> = self.visits.values().flat_map(names).collect();
         all.into_iter().cloned().collect()
@@ -180,7 +207,7 @@ impl CatalogScan {
     pub(super) fn restart(&mut self) {
         self.last_step = None;
         for visit in self.visits.values_mut() {
-            visit.marker.clear();
+            visit.marker = None;
         }
     }
 
@@ -206,29 +233,22 @@ impl CatalogScan {
             self.list_databases(&loader.instance, runtime);
         }
         let begun = *self.last_step.insert(Instant::now());
-        while let Some((database, marker)) = self.pending.pop() {
-            self.visit(runtime, loader, preloaded, database, marker);
-            let is_new = |(name, _): &(String, String)| !self.visits.contains_key(name);
+        while let Some(database) = self.pending.pop() {
+            self.visit(runtime, loader, preloaded, database);
+            let is_new = |database: &PendingDatabase| !self.visits.contains_key(&database.name);
             if !self.pending.iter().any(is_new) || begun.elapsed() > FIRST_VISITS_TIME {
                 break;
             }
         }
     }
 
-    fn visit(
-        &mut self,
-        runtime: &Handle,
-        loader: &Loader,
-        preloaded: &[String],
-        database: String,
-        marker: String,
-    ) {
-        let query = requirements(loader.instance.clone(), database.clone());
+    /// Queries `database`, and stores those of its requirements that this machine meets.
+    fn visit(&mut self, runtime: &Handle, loader: &Loader, preloaded: &[String], database: PendingDatabase) {
+        let query = requirements(loader.instance.clone(), database.name.clone());
         let required = match wait_for(runtime, query) {
             Ok(Ok(required)) => required,
             Ok(Err(error)) => {
-                let databases = self.databases.get_or_insert_default();
-                databases.insert(database, Some(error.to_string()));
+                self.errors.insert(database.name, error.to_string());
                 return;
             }
             Err(_) => return,
@@ -242,23 +262,18 @@ impl CatalogScan {
             known_locales.contains(name) || is_not_missing(locales::check(&loader.instance, name))
         };
         let visit = Visit {
-            marker,
+            marker: Some(database.marker),
             at: Instant::now(),
             libraries: required.libraries.into_iter().filter(has_library).collect(),
             locales: required.locales.into_iter().filter(has_locale).collect(),
             refreshes: required.refreshes,
         };
-        self.visits.insert(database, visit);
+        self.visits.insert(database.name, visit);
     }
 
+    /// Begins a scan: lists the databases, and queues those that need a visit.
     fn list_databases(&mut self, instance: &Instance, runtime: &Handle) {
-        let marker = match instance.major() >= SHARED_STATISTICS_VERSION {
-            // A standby is scanned only for its collations, which rarely change while it runs.
-            true if !self.server.is_primary => "coalesce(datcollversion, '0')",
-            false if !self.server.is_primary => "0",
-            true => INSERTED_ROWS,
-            false => HALF_MINUTES,
-        };
+        let marker = self.change_marker_sql(instance.major());
         let sql = format!(
             "SELECT datname, {marker} AS marker FROM pg_database \
              WHERE datallowconn AND NOT datistemplate AND {VALID_DATABASE}"
@@ -270,14 +285,33 @@ impl CatalogScan {
         };
         let databases: BTreeMap<String, String> = markers.into_iter().collect();
         self.visits.retain(|name, _| databases.contains_key(name));
-        self.databases = Some(databases.keys().map(|name| (name.clone(), None)).collect());
-        let is_due = |(name, marker): &(String, String)| {
-            let visit = self.visits.get(name);
-            visit.is_none_or(|it| {
-                it.marker != *marker || !it.refreshes.is_empty() || it.at.elapsed() >= RECHECK_INTERVAL
-            })
+        self.databases = Some(databases.keys().cloned().collect());
+        self.errors.clear();
+        let is_due = |database: &PendingDatabase| {
+            let visit = self.visits.get(&database.name);
+            visit.is_none_or(|visit| visit.is_outdated(&database.marker))
         };
-        self.pending = databases.into_iter().filter(is_due).collect();
+        let listed = databases
+            .into_iter()
+            .map(|(name, marker)| PendingDatabase { name, marker });
+        self.pending = listed.filter(is_due).collect();
+    }
+
+    /// Returns the SQL expression for the change marker of a row of `pg_database`.
+    fn change_marker_sql(&self, major: u32) -> &'static str {
+        if self.server.is_primary {
+            return if major >= SHARED_STATISTICS_VERSION {
+                INSERTED_ROWS
+            } else {
+                HALF_MINUTES
+            };
+        }
+        // A standby is scanned only for its collations, which rarely change while it runs.
+        if major >= DEFAULT_COLLATION_VERSION {
+            "coalesce(datcollversion, '0')"
+        } else {
+            "0"
+        }
     }
 }
 

@@ -1,4 +1,5 @@
-//! The takeover checks that concern the local server: whether it would start again, and which clients it accepts.
+//! Checks in advance that the local server could take over as the primary: whether it would start again, and which
+//! clients it accepts. [`ServerChecks`] runs the checks periodically, and caches their results.
 //!
 //! * `trial_start`: PostgreSQL judges its settings and TLS files.
 //! * `libraries`, `locales`: the dynamic loader and the C library judge binaries, libraries and locales.
@@ -115,7 +116,9 @@ pub struct ServerChecks {
     trial: Cached<Trial>,
     certificate: Cached<()>,
     facts: Cached<ServerFacts>,
+    /// The check of all needed libraries, including those of the primary and of roles.
     libraries: Cached<()>,
+    /// The check of only those that the server's own settings list.
     own_libraries: Cached<()>,
     role_libraries: Cached<Vec<Library>>,
     locales: Cached<()>,
@@ -189,20 +192,11 @@ impl ServerChecks {
             Check::DataDirectory,
             directories::check(&self.instance, &settings),
         );
-        let trial = self.trial_start(&settings);
-        let tls = match &trial {
-            Ok(trial) => trial.tls.clone(),
-            Err(_) => Err(Problem::unknown(
-                "the configuration files have not passed their check",
-            )),
+        self.check_configuration(&settings, readiness);
+        let facts = match server.answers_queries() {
+            true => self.query_server(),
+            false => Err(Problem::unknown("the server does not respond to queries")),
         };
-        readiness.record_start_requirement(Check::Tls, tls);
-        readiness.record(Check::Tls, self.check_certificate(&settings));
-        readiness.record_start_requirement(
-            Check::Configuration,
-            trial.and_then(|trial| trial.check_memory(&settings)),
-        );
-        let facts = self.query_server(server.answers_queries());
         readiness.record_start_requirement(Check::Configuration, facts.clone().map(drop));
         // A primary must keep what its own scan has found.
         let own = matches!(server, Server::Primary(_)).then(|| ServerProfile {
@@ -216,23 +210,44 @@ impl ServerChecks {
                 self.catalogs
                     .advance(&self.runtime, &loader, &facts.preloaded, own.is_some());
             }
-            findings.libraries = self.catalogs.libraries();
-            findings.locales = self.catalogs.locales();
-            // A library that the next start would not preload is being removed.
-            let configured =
-                libraries::split_list(settings.get("shared_preload_libraries").unwrap_or_default());
-            findings.preloaded = facts.preloaded;
-            findings.preloaded.retain(|name| configured.contains(name));
-            findings.clients = Some(ClientRules {
-                tls: settings.is_on("ssl"),
-                read_only: settings.is_on("default_transaction_read_only"),
-                verifies_clients: settings.is_on("ssl") && settings.get("ssl_ca_file").is_some(),
-                ..facts.clients
-            });
+            self.describe_server(&mut findings, &settings, facts);
         }
         let collations = self.catalogs.check_collation_versions();
         findings.readiness.record(Check::Collations, collations);
         findings
+    }
+
+    /// Has PostgreSQL judge the settings and the TLS files, and checks the certificate and the available memory.
+    fn check_configuration(&mut self, settings: &Settings, readiness: &mut Readiness) {
+        let trial = self.trial_start(settings);
+        let tls = match &trial {
+            Ok(trial) => trial.tls.clone(),
+            Err(_) => Err(Problem::unknown(
+                "the configuration files have not passed their check",
+            )),
+        };
+        readiness.record_start_requirement(Check::Tls, tls);
+        readiness.record(Check::Tls, self.check_certificate(settings));
+        readiness.record_start_requirement(
+            Check::Configuration,
+            trial.and_then(|trial| trial.check_memory(settings)),
+        );
+    }
+
+    /// Fills in what the running server uses and accepts, so that other nodes can be compared with it.
+    fn describe_server(&self, findings: &mut ServerFindings, settings: &Settings, facts: ServerFacts) {
+        findings.libraries = self.catalogs.libraries();
+        findings.locales = self.catalogs.locales();
+        // A library that the next start would not preload is being removed.
+        let configured = libraries::split_list(settings.get("shared_preload_libraries").unwrap_or_default());
+        findings.preloaded = facts.preloaded;
+        findings.preloaded.retain(|name| configured.contains(name));
+        findings.clients = Some(ClientRules {
+            tls: settings.is_on("ssl"),
+            read_only: settings.is_on("default_transaction_read_only"),
+            verifies_clients: settings.is_on("ssl") && settings.get("ssl_ca_file").is_some(),
+            ..facts.clients
+        });
     }
 
     /// Checks everything that a reload applies. Returns the cause if the certificate is outside its validity period,
@@ -240,7 +255,7 @@ impl ServerChecks {
     pub(crate) fn verify_reload(&mut self) -> Result<Option<String>, Problem> {
         let settings = self.read_settings();
         self.trial_start(&settings)?.tls?;
-        self.query_server(true)?;
+        self.query_server()?;
         // A session that cannot load one of these libraries is refused.
         self.check_libraries(&settings, &Library::of_sessions(&settings))?;
         Ok(match self.check_certificate(&settings) {
@@ -294,11 +309,8 @@ impl ServerChecks {
             .copied()
     }
 
-    /// Returns what the running server reports. A server that does not `respond` is not queried.
-    fn query_server(&mut self, responds: bool) -> Result<ServerFacts, Problem> {
-        if !responds {
-            return Err(Problem::unknown("the server does not respond to queries"));
-        }
+    /// Returns what the running server reports.
+    fn query_server(&mut self) -> Result<ServerFacts, Problem> {
         let key = (self.settings.fingerprint(), self.instance.process().pid());
         let query = || running_server::query(&self.instance, &self.runtime);
         let facts = self.facts.get(key, Vec::new, query)?;

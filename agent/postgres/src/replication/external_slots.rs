@@ -17,8 +17,24 @@ pub(crate) struct ExternalSlots {
     on_primary: Mutex<Option<BTreeMap<String, Lsn>>>,
     /// The slots whose copy failed, so that each failure is logged once.
     failed_copies: Mutex<BTreeSet<String>>,
-    /// On a standby, the `restart_lsn` of each copy, if it has one yet, and that of its original.
-    copies: Mutex<BTreeMap<String, (Option<Lsn>, Lsn)>>,
+    /// On a standby, the positions of each copy.
+    copies: Mutex<BTreeMap<String, CopyPositions>>,
+}
+
+/// The `restart_lsn` of a standby's copy, and that of its original on the primary.
+#[derive(Debug)]
+struct CopyPositions {
+    /// `None` if the copy has none yet.
+    copy: Option<Lsn>,
+    original: Lsn,
+}
+
+impl CopyPositions {
+    /// Returns whether the copy retains every segment that the original does.
+    fn is_complete(&self, segment_size: u64) -> bool {
+        self.copy
+            .is_some_and(|copy| copy.0 / segment_size <= self.original.0 / segment_size)
+    }
 }
 
 /// Whether the slot serves a receiver outside the cluster. The slots of cluster members begin with `SLOT_PREFIX`.
@@ -45,32 +61,31 @@ impl Slots<'_> {
     pub(crate) fn omit_incomplete_copies(self, names: &mut Vec<String>, segment_size: u64) {
         let copies = self.external.copies.lock();
         names.retain(|name| {
-            copies.get(name).is_none_or(|(copy, original)| {
-                copy.is_some_and(|copy| copy.0 / segment_size <= original.0 / segment_size)
-            })
+            copies
+                .get(name)
+                .is_none_or(|positions| positions.is_complete(segment_size))
         });
     }
 
     /// Records the external slots. `local_slots` lists this server's slots on a primary, and is `None` on a standby.
     pub(crate) fn record_external_slots(self, local_slots: Option<&[SlotView]>) -> Result<(), PgError> {
-        // Mark the slots as copies now. Once this server is a standby, they become copies of the next primary's slots,
-        // and must be dropped when those are.
-        for slot in local_slots
-            .unwrap_or_default()
-            .iter()
-            .filter(|slot| is_external(slot))
-        {
+        let Some(local_slots) = local_slots else {
+            *self.external.on_primary.lock() = None;
+            return Ok(());
+        };
+        let mut restart_lsns = BTreeMap::new();
+        for slot in local_slots.iter().filter(|slot| is_external(slot)) {
+            // Mark the slot as a copy now. Once this server is a standby, it becomes a copy of the next primary's slot,
+            // and must be dropped when that is.
             self.ensure_marked_as_copy(&slot.name)?;
+            if let Some(restart_lsn) = slot.restart_lsn
+                && !slot.lost
+            {
+                restart_lsns.insert(slot.name.clone(), restart_lsn);
+            }
         }
-        let restart_lsn = |slot: &SlotView| Some((slot.name.clone(), slot.restart_lsn?));
-        let restart_lsns = local_slots.map(|local_slots| {
-            let external = local_slots.iter().filter(|slot| is_external(slot) && !slot.lost);
-            external.filter_map(restart_lsn).collect()
-        });
-        if restart_lsns.is_some() {
-            self.external.copies.lock().clear();
-        }
-        *self.external.on_primary.lock() = restart_lsns;
+        self.external.copies.lock().clear();
+        *self.external.on_primary.lock() = Some(restart_lsns);
         Ok(())
     }
 
@@ -91,17 +106,13 @@ impl Slots<'_> {
         primary_slots: &BTreeMap<String, Lsn>,
         replayed: Lsn,
     ) -> Result<(), PgError> {
-        let data_dir = &self.config.data_dir;
         let copy_of = |name: &String| local_slots.iter().find(|slot| slot.name == *name);
-        *self.external.copies.lock() = primary_slots
-            .iter()
-            .map(|(name, at)| {
-                (
-                    name.clone(),
-                    (copy_of(name).and_then(|copy| copy.restart_lsn), *at),
-                )
-            })
-            .collect();
+        let mut positions = BTreeMap::new();
+        for (name, &original) in primary_slots {
+            let copy = copy_of(name).and_then(|copy| copy.restart_lsn);
+            positions.insert(name.clone(), CopyPositions { copy, original });
+        }
+        *self.external.copies.lock() = positions;
         for (name, restart_lsn) in primary_slots {
             let Some(local) = copy_of(name) else {
                 self.create_external_slot_copy(session, name, replayed.min(*restart_lsn))
@@ -117,6 +128,18 @@ impl Slots<'_> {
                 advance_slot(session, name, target).await?;
             }
         }
+        self.drop_orphaned_copies(session, local_slots, primary_slots)
+            .await
+    }
+
+    /// Drops the inactive copies whose original is not among `primary_slots`.
+    async fn drop_orphaned_copies(
+        self,
+        session: &Session,
+        local_slots: &[SlotView],
+        primary_slots: &BTreeMap<String, Lsn>,
+    ) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
         let inactive = local_slots
             .iter()
             .filter(|slot| is_external(slot) && !slot.active);
@@ -132,7 +155,8 @@ impl Slots<'_> {
         Ok(())
     }
 
-    /// Creates a copy, and advances it to `target`. If it were promoted while it is behind, no other copy would count.
+    /// Creates a copy, and advances it to `target`. If this standby were promoted while its copy is behind, no other
+    /// copy would count.
     pub(crate) async fn create_external_slot_copy(self, session: &Session, name: &str, target: Lsn) {
         // `true` is `immediately_reserve`, which makes the slot retain WAL from now on.
         let sql = format!(
@@ -144,8 +168,8 @@ impl Slots<'_> {
             .optional_value::<Lsn>("copy a replication slot", &sql, SQL_TIMEOUT)
             .await;
         let created = start.and_then(|start| {
-            if let Some((copy, _)) = self.external.copies.lock().get_mut(name) {
-                *copy = start;
+            if let Some(positions) = self.external.copies.lock().get_mut(name) {
+                positions.copy = start;
             }
             self.ensure_marked_as_copy(name)
         });

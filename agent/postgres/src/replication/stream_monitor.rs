@@ -52,12 +52,28 @@ struct MonitorState {
     titles_read_at: Option<Instant>,
     /// Whether those titles showed a streaming WAL receiver. This is used while the server accepts no queries.
     receiver_is_streaming: bool,
-    /// The segment that the startup process is replaying, and since when.
-    replays: Option<(Position, Instant)>,
+
+    replays: Option<ReplayedSegment>,
     /// Whether a background diagnosis is running. At most one runs at a time.
     is_diagnosing: bool,
     /// The result of the last diagnosis, and when it finished.
     findings: Option<(Instant, Findings)>,
+}
+
+/// The segment that the startup process is replaying, and since when.
+#[derive(Clone, Copy)]
+struct ReplayedSegment {
+    segment: Position,
+    since: Instant,
+}
+
+impl ReplayedSegment {
+    fn progress(self) -> ReplayProgress {
+        ReplayProgress {
+            segment: self.segment,
+            stalled_ms: u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX),
+        }
+    }
 }
 
 /// A standby's upstream and slot, according to its own settings.
@@ -111,6 +127,40 @@ impl MonitorState {
     fn starting_for(&mut self, is_starting: bool) -> Option<Duration> {
         self.starting_since = is_starting.then(|| self.starting_since.unwrap_or_else(Instant::now));
         self.starting_since.map(|since| since.elapsed())
+    }
+
+    /// Returns the upstream in `status` or, without a status query, the one that was last seen for this `postmaster`.
+    fn current_upstream(&self, postmaster: i32, status: Option<&StandbyStatus>) -> Option<UpstreamConfig> {
+        match status {
+            Some(status) => status.upstream_config.clone(),
+            None if self.postmaster == postmaster => self.upstream_config.clone(),
+            None => None,
+        }
+    }
+
+    fn is_diagnosis_due(&self) -> bool {
+        let is_outdated = self
+            .findings
+            .as_ref()
+            .is_none_or(|(at, _)| at.elapsed() >= DIAGNOSE_INTERVAL);
+        is_outdated && !self.is_diagnosing
+    }
+
+    /// Combines the findings of the last finished diagnosis with the current `status` and `replay` position.
+    fn report(&self, status: Option<&StandbyStatus>, replay: Option<ReplayedSegment>) -> StreamingDiagnosis {
+        let findings = self
+            .findings
+            .as_ref()
+            .map(|(_, findings)| findings.clone())
+            .unwrap_or_default();
+        StreamingDiagnosis {
+            replay_wait_event: status.and_then(|status| status.replay_wait_event.clone()),
+            too_low: status.map(|status| status.too_low.clone()).unwrap_or_default(),
+            outdated: findings.outdated,
+            answer: findings.answer,
+            slot: findings.slot,
+            replays: replay.map(ReplayedSegment::progress),
+        }
     }
 }
 
@@ -196,7 +246,8 @@ impl StreamInspector<'_> {
             _ => return None,
         };
         // Settings that are too low also pause the replay of local WAL, which needs no upstream.
-        if let Some(status) = standby_status.as_ref().filter(|_| needs_wal_from.is_none())
+        if let Some(status) = &standby_status
+            && needs_wal_from.is_none()
             && !status.too_low.is_empty()
         {
             return Some(StreamingDiagnosis {
@@ -204,52 +255,40 @@ impl StreamInspector<'_> {
                 ..StreamingDiagnosis::default()
             });
         }
+        self.track_streaming(postmaster, standby_status.as_ref(), needs_wal_from)
+    }
+
+    /// Updates the timers. Returns a report if streaming has been down or the server has been starting for a while, or
+    /// if a parameter is too low. `needs_wal_from` is `None` while the server is starting.
+    fn track_streaming(
+        self,
+        postmaster: i32,
+        status: Option<&StandbyStatus>,
+        needs_wal_from: Option<Position>,
+    ) -> Option<StreamingDiagnosis> {
         let mut state = self.monitor.state.lock();
-        // Without a status query, use the upstream that was last seen for this same server process.
-        let upstream_config = match &standby_status {
-            Some(standby_status) => standby_status.upstream_config.clone(),
-            None => state
-                .upstream_config
-                .clone()
-                .filter(|_| state.postmaster == postmaster),
-        }?;
+        let upstream_config = state.current_upstream(postmaster, status)?;
         state.reset_unless_same(postmaster, &upstream_config);
-        // There is something to report if streaming has been down or the server has been starting for a while, or if a
-        // parameter is too low.
-        let is_streaming = standby_status
-            .as_ref()
-            .map_or(state.receiver_is_streaming, |standby_status| {
-                standby_status.streams
-            });
-        let is_stalled = state
-            .not_streaming_for(is_streaming)
-            .is_some_and(|duration| duration >= DIAGNOSE_AFTER);
-        // As above, an unknown WAL position means that the server is still starting.
-        let is_starting = state
-            .starting_for(needs_wal_from.is_none())
-            .is_some_and(|duration| duration >= DIAGNOSE_AFTER);
-        let too_low = standby_status
-            .as_ref()
-            .map(|standby_status| standby_status.too_low.clone())
-            .unwrap_or_default();
-        if !is_stalled && !is_starting && too_low.is_empty() {
+
+        let is_starting = needs_wal_from.is_none();
+        let is_streaming = status.map_or(state.receiver_is_streaming, |status| status.streams);
+        let is_long = |duration: Duration| duration >= DIAGNOSE_AFTER;
+        let is_stalled = state.not_streaming_for(is_streaming).is_some_and(is_long);
+        let starts_slowly = state.starting_for(is_starting).is_some_and(is_long);
+        let has_low_limits = status.is_some_and(|status| !status.too_low.is_empty());
+        if !is_stalled && !starts_slowly && !has_low_limits {
             return None;
         }
-        // Start a diagnosis if one is due. A starting server needs WAL from the segment that it is replaying.
-        let starting_replay = state.replays.filter(|_| needs_wal_from.is_none());
-        let is_diagnosis_due = state
-            .findings
-            .as_ref()
-            .is_none_or(|(at, _)| at.elapsed() >= DIAGNOSE_INTERVAL);
-        if is_stalled && is_diagnosis_due && !state.is_diagnosing {
+
+        // A starting server needs WAL from the segment that it is replaying.
+        let starting_replay = if is_starting { state.replays } else { None };
+        if is_stalled && state.is_diagnosis_due() {
             state.is_diagnosing = true;
             let request = DiagnosisRequest {
                 upstream: upstream_config.upstream.clone(),
                 slot: upstream_config.slot.clone(),
-                from: needs_wal_from.or(starting_replay.map(|(segment, _)| segment)),
-                server_version: standby_status
-                    .as_ref()
-                    .map(|standby_status| standby_status.server_version),
+                from: needs_wal_from.or(starting_replay.map(|replay| replay.segment)),
+                server_version: status.map(|status| status.server_version),
             };
             let instance = self.instance.clone();
             tokio::spawn(async move {
@@ -259,24 +298,7 @@ impl StreamInspector<'_> {
                     .await
             });
         }
-        // Report the findings of the last diagnosis that has finished: the upstream's response to the probe (`answer`),
-        // the state of this standby's slot there (`slot`), and whether the local binaries were replaced (`outdated`).
-        let findings = state
-            .findings
-            .as_ref()
-            .map(|(_, diagnosis)| diagnosis.clone())
-            .unwrap_or_default();
-        Some(StreamingDiagnosis {
-            replay_wait_event: standby_status.and_then(|standby_status| standby_status.replay_wait_event),
-            too_low,
-            outdated: findings.outdated,
-            answer: findings.answer,
-            slot: findings.slot,
-            replays: starting_replay.map(|(segment, since)| ReplayProgress {
-                segment,
-                stalled_ms: u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX),
-            }),
-        })
+        Some(state.report(status, starting_replay))
     }
 
     /// Probes the upstream and stores the findings, unless the server or its upstream has changed meanwhile.
@@ -331,9 +353,12 @@ impl StreamInspector<'_> {
         state.receiver_is_streaming = receiver_is_streaming;
         // Restart the clock only when replay moves to another segment, so that it shows how long replay has stalled.
         if let Some(segment) = segment
-            && state.replays.is_none_or(|(known, _)| known != segment)
+            && state.replays.is_none_or(|known| known.segment != segment)
         {
-            state.replays = Some((segment, Instant::now()));
+            state.replays = Some(ReplayedSegment {
+                segment,
+                since: Instant::now(),
+            });
         }
     }
 

@@ -4,9 +4,9 @@
 //! configuration. Stopping is in `shutdown`.
 
 use crate::data_directory::control_file::ControlData;
-use crate::data_directory::data_dir::DataDirCondition;
+use crate::data_directory::data_dir::{DataDirCondition, NO_DATA};
 use crate::{Instance, Lifecycle, PgError, ServerConf, data_directory::durable_file, processes::postmaster};
-use pg_formats::ControlState;
+use pg_formats::{ControlState, Position};
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(2);
@@ -49,6 +49,30 @@ impl Lifecycle<'_> {
     }
 
     async fn start_inner(self, conf: &ServerConf) -> Result<(), PgError> {
+        self.wait_until_data_dir_is_free().await?;
+        if conf.lowers_limits
+            && let Err(error) = self.instance.config_files().lower_limits(conf).await
+        {
+            tracing::warn!(%error, "could not apply the lowered settings; the previous values remain in effect");
+        }
+        self.prepare_start_async(conf).await?;
+        if self.repair_reset(conf).await? {
+            self.prepare_start_async(conf).await?;
+        }
+        // Copies of logical slots change the configuration, so it is written again after them.
+        if self.instance.logical_slots().stage_missing_slots(conf).await {
+            let conf = conf.clone();
+            let install_and_prepare = move |instance: &Instance| {
+                instance.logical_slots().install_staged_slots()?;
+                instance.lifecycle().prepare_start(&conf)
+            };
+            self.instance.run_blocking(install_and_prepare).await?;
+        }
+        self.launch(conf).await
+    }
+
+    /// Waits for a server that is shutting down. Fails if any other server or a job is using the data directory.
+    async fn wait_until_data_dir_is_free(self) -> Result<(), PgError> {
         // Detect a server that is already running, for example one that an earlier agent started.
         self.adopt().await;
         if let Some(running) = self.instance.process().current() {
@@ -67,30 +91,14 @@ impl Lifecycle<'_> {
                 job: job.to_owned(),
             });
         }
-        if conf.lowers_limits
-            && let Err(error) = self.instance.config_files().lower_limits(conf).await
-        {
-            tracing::warn!(%error, "could not apply the lowered settings; the previous values remain in effect");
-        }
-        let prepare = async |installs_slots: bool| {
-            let conf = conf.clone();
-            let work = move |instance: &Instance| {
-                if installs_slots {
-                    instance.logical_slots().install_staged_slots()?;
-                }
-                instance.lifecycle().prepare_start(&conf)
-            };
-            self.instance.run_blocking(work).await
-        };
-        prepare(false).await?;
-        if self.repair_reset(conf).await? {
-            prepare(false).await?;
-        }
-        // Copies of logical slots change the configuration, so it is written again after them.
-        if self.instance.logical_slots().stage_missing_slots(conf).await {
-            prepare(true).await?;
-        }
-        self.launch(conf).await
+        Ok(())
+    }
+
+    async fn prepare_start_async(self, conf: &ServerConf) -> Result<(), PgError> {
+        let conf = conf.clone();
+        self.instance
+            .run_blocking(move |instance| instance.lifecycle().prepare_start(&conf))
+            .await
     }
 
     /// Starts a server on the prepared data directory, and waits until it has locked it.
@@ -116,23 +124,7 @@ impl Lifecycle<'_> {
     /// Checks the data directory, cleans up after the previous server, and writes all files that the start needs.
     fn prepare_start(self, conf: &ServerConf) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
-        let unusable = |why: String| PgError::Unusable {
-            path: data_dir.clone(),
-            why,
-        };
-        match self.instance.observer().condition() {
-            DataDirCondition::Usable => {}
-            DataDirCondition::Absent => {
-                return Err(unusable(crate::data_directory::data_dir::NO_DATA.to_owned()));
-            }
-            DataDirCondition::HalfRewound(why) | DataDirCondition::Unusable(why) => {
-                return Err(unusable(why));
-            }
-        }
-        self.kill_leftover_processes()?;
-        if let Some(why) = crate::data_directory::data_id::exclusive_backup_obstacle(data_dir) {
-            return Err(unusable(why));
-        }
+        self.make_data_dir_startable()?;
         self.instance.data_directory().keep_evidence_of_outside_writes()?;
         self.remove_stale_locks()?;
         crate::replication::logical_slots::remove_damaged_own_slots(data_dir)?;
@@ -157,18 +149,45 @@ impl Lifecycle<'_> {
         crate::wal::fork_segments::remove_incomplete(data_dir, &control)?;
         // A leftover `promote` file would promote the server, which must start as a standby.
         super::promotion_record::PromotionRecord::remove(data_dir)?;
-        let Some(end) = conf.resumes_from else {
-            return durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600).map(drop);
-        };
-        // Lowering a limit has appended WAL, so the end can be later. Crash recovery or an older copy could end before
-        // WAL that the standbys have, and the server would then write another history on the same timeline.
-        let found = crate::wal::wal_files::end_of_checkpoint(data_dir, &control)?;
+        match conf.resumes_from {
+            Some(end) => self.require_unchanged_since_shutdown(&control, end),
+            None => durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600).map(drop),
+        }
+    }
+
+    /// Fails unless a server can start on the data directory, and kills the processes of an earlier one.
+    fn make_data_dir_startable(self) -> Result<(), PgError> {
+        match self.instance.observer().condition() {
+            DataDirCondition::Usable => {}
+            DataDirCondition::Absent => return Err(self.unusable_error(NO_DATA.to_owned())),
+            DataDirCondition::HalfRewound(why) | DataDirCondition::Unusable(why) => {
+                return Err(self.unusable_error(why));
+            }
+        }
+        self.kill_leftover_processes()?;
+        match crate::data_directory::data_id::exclusive_backup_obstacle(&self.config.data_dir) {
+            Some(why) => Err(self.unusable_error(why)),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the data is that of the primary which was shut down cleanly at `end`.
+    ///
+    /// Lowering a limit has appended WAL, so the end can be later. Crash recovery or an older copy could end before WAL
+    /// that the standbys have, and the server would then write another history on the same timeline.
+    fn require_unchanged_since_shutdown(self, control: &ControlData, end: Position) -> Result<(), PgError> {
+        let found = crate::wal::wal_files::end_of_checkpoint(&self.config.data_dir, control)?;
         if control.file.state != ControlState::ShutDown || found.timeline != end.timeline || found < end {
-            return Err(unusable(format!(
-                "the data is not as the shutdown at {end} left it"
-            )));
+            return Err(self.unusable_error(format!("the data is not as the shutdown at {end} left it")));
         }
         Ok(())
+    }
+
+    fn unusable_error(self, why: String) -> PgError {
+        PgError::Unusable {
+            path: self.config.data_dir.clone(),
+            why,
+        }
     }
 
     /// Waits until a server that was started as a primary responds, and its checkpointer has told the sessions to wait

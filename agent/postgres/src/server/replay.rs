@@ -52,6 +52,19 @@ const TERMINATE_BLOCKING_SESSIONS: &str = "SELECT reader.pid \
 /// Replay counts as blocked only if its position does not change for this long.
 const BLOCKED_REPLAY_THRESHOLD: Duration = Duration::from_millis(25);
 
+/// Why replay has not advanced since the last poll.
+enum Standstill {
+    /// Only an incomplete record remains, so every complete one has been replayed.
+    PartialRecord,
+    /// The operator's own `recovery_min_apply_delay` is holding up replay.
+    ApplyDelay,
+    /// The startup process waits for more WAL although it has not reached the end.
+    WaitingForWal {
+        replayed: Lsn,
+    },
+    Other,
+}
+
 impl Standby<'_> {
     /// Returns whether a signal has stopped the startup process. Its wait event then says nothing about the WAL.
     fn startup_is_stopped(self) -> bool {
@@ -77,48 +90,23 @@ impl Standby<'_> {
                     (replayed, polls_without_wal) = (status.replay, 0);
                     progress.advance();
                 }
-                // Only an incomplete record remains, so every complete one has been replayed.
-                Ok(StatusRow {
-                    replay: Some(replay_lsn),
-                    ..
-                }) if self
-                    .instance
-                    .run_blocking(move |instance| Ok(instance.standby().is_partial_record(replay_lsn, end)))
-                    .await? =>
-                {
-                    return Ok(());
-                }
-                Ok(status) if status.startup_waits.as_deref() == Some("RecoveryApplyDelay") => {
-                    // The operator's own `recovery_min_apply_delay` is holding up replay. The agent overrides that
-                    // setting only with a nonzero delay, so use 1 ms.
-                    if let Some(conf) = self.instance.conf_state().last_conf() {
-                        self.instance
-                            .reloader()
-                            .reconfigure(&ServerConf {
-                                apply_delay_ms: 1,
-                                ..conf
-                            })
-                            .await?;
+                Ok(status) => match self.explain_standstill(&status, end).await? {
+                    Standstill::PartialRecord => return Ok(()),
+                    Standstill::ApplyDelay => self.override_apply_delay().await?,
+                    Standstill::WaitingForWal { replayed } => {
+                        polls_without_wal += 1;
+                        if polls_without_wal >= UNREADABLE_AFTER_POLLS {
+                            return Err(PgError::DamagedWal {
+                                replayed,
+                                expected: end.lsn,
+                            });
+                        }
                     }
-                }
-                // The startup process waits for more WAL although it has not reached `end`.
-                Ok(
-                    status @ StatusRow {
-                        replay: Some(replay_lsn),
-                        ..
-                    },
-                ) if status.waits_for_wal() && !self.startup_is_stopped() => {
-                    polls_without_wal += 1;
-                    if polls_without_wal >= UNREADABLE_AFTER_POLLS {
-                        return Err(PgError::DamagedWal {
-                            replayed: replay_lsn,
-                            expected: end.lsn,
-                        });
-                    }
-                }
+                    Standstill::Other => {}
+                },
                 // A failed query is retried unless the server has exited.
                 Err(error) if self.instance.process().pid().is_none() => return Err(error),
-                Ok(_) | Err(_) => {}
+                Err(_) => {}
             }
             if progress.stalled_for(self.instance) >= stall_timeout {
                 let why = format!("replay made no progress toward {end}");
@@ -130,6 +118,39 @@ impl Standby<'_> {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Determines why replay is not advancing toward `end`.
+    async fn explain_standstill(self, status: &StatusRow, end: Position) -> Result<Standstill, PgError> {
+        if let Some(replayed) = status.replay {
+            let is_partial = self
+                .instance
+                .run_blocking(move |instance| Ok(instance.standby().is_partial_record(replayed, end)));
+            if is_partial.await? {
+                return Ok(Standstill::PartialRecord);
+            }
+        }
+        if status.startup_waits.as_deref() == Some("RecoveryApplyDelay") {
+            return Ok(Standstill::ApplyDelay);
+        }
+        Ok(match status.replay {
+            Some(replayed) if status.waits_for_wal() && !self.startup_is_stopped() => {
+                Standstill::WaitingForWal { replayed }
+            }
+            _ => Standstill::Other,
+        })
+    }
+
+    /// Overrides the operator's `recovery_min_apply_delay`. The agent does that only with a nonzero delay, so use 1 ms.
+    async fn override_apply_delay(self) -> Result<(), PgError> {
+        if let Some(conf) = self.instance.conf_state().last_conf() {
+            let conf = ServerConf {
+                apply_delay_ms: 1,
+                ..conf
+            };
+            self.instance.reloader().reconfigure(&conf).await?;
+        }
+        Ok(())
     }
 
     /// Whether the WAL from `start` to `end` is only the beginning of a record, which can never be replayed.

@@ -36,6 +36,33 @@ enum Purpose {
     },
 }
 
+/// Watches a shutdown. Both writes by the server and a falling number of client backends count as progress.
+struct ShutdownProgress {
+    writes: WriteProgress,
+    /// The lowest number of client backends so far. `None` until they have been counted.
+    fewest_clients: Option<usize>,
+}
+
+impl ShutdownProgress {
+    fn new() -> ShutdownProgress {
+        ShutdownProgress {
+            writes: WriteProgress::of(&["checkpointer", "startup"]),
+            fewest_clients: None,
+        }
+    }
+
+    fn record_clients(&mut self, count: usize) {
+        if self.fewest_clients.is_none_or(|fewest| count < fewest) {
+            self.fewest_clients = Some(count);
+            self.writes.advance();
+        }
+    }
+
+    fn clients_are_gone(&self) -> bool {
+        self.fewest_clients == Some(0)
+    }
+}
+
 impl Lifecycle<'_> {
     /// Stops the server, and succeeds if none is running.
     ///
@@ -79,11 +106,8 @@ impl Lifecycle<'_> {
         // as for a server that is still starting up and has not yet marked it as in use.
         let can_return_early = !self.shutdown_is_recorded()? && mode == StopMode::Fast;
         request_shutdown(&postmaster, mode)?;
-        // Wait until the postmaster exits or the shutdown is recorded. Both writes by the named processes and a falling
-        // number of client backends count as progress.
-        let mut progress = WriteProgress::of(&["checkpointer", "startup"]);
-        // The lowest count of client backends so far. `usize::MAX` means that they have not been counted yet.
-        let mut fewest_clients = usize::MAX;
+        // Wait until the postmaster exits or the shutdown is recorded.
+        let mut progress = ShutdownProgress::new();
         while self.instance.process().pid() == Some(postmaster.pid)
             && !(can_return_early && self.shutdown_is_recorded()?)
         {
@@ -96,29 +120,23 @@ impl Lifecycle<'_> {
             // Once the shutdown is slow, start counting the client backends, and poll less often.
             let is_slow = begun.elapsed() >= SESSION_GRACE / 2;
             if is_slow {
-                let client_count = self.count_clients();
-                if client_count < fewest_clients {
-                    fewest_clients = client_count;
-                    progress.advance();
-                }
+                progress.record_clients(self.count_clients());
             }
-            let stalled = progress.stalled_for(self.instance);
+            let stalled = progress.writes.stalled_for(self.instance);
             // Applications are waiting during a switchover, so give up sooner while client backends may remain.
             // A postmaster that is stopped by a signal cannot even begin the shutdown.
-            let limit = if (is_switchover && fewest_clients > 0) || (is_slow && self.postmaster_is_frozen()) {
+            let clients_delay_switchover = is_switchover && !progress.clients_are_gone();
+            let gives_up_sooner = clients_delay_switchover || (is_slow && self.postmaster_is_frozen());
+            let limit = if gives_up_sooner {
                 stall.min(SESSION_GRACE)
             } else {
                 stall
             };
             if stalled >= limit {
-                return Err(PgError::Deadline {
-                    action: ACTION,
-                    after: limit,
-                    why: self.describe_blockers(),
-                });
+                return Err(self.stall_error(ACTION, limit));
             }
             // With no clients left, the WAL senders of external receivers may be holding up the shutdown.
-            if stalled >= SESSION_GRACE && fewest_clients == 0 {
+            if stalled >= SESSION_GRACE && progress.clients_are_gone() {
                 self.disconnect_external_senders();
             }
             tokio::time::sleep(if is_slow { SLOW_POLL } else { POLL }).await;
@@ -181,26 +199,16 @@ impl Lifecycle<'_> {
                     self.disconnect_silent_clients();
                 }
             } else {
-                // The postmaster has exited. Wait for one remaining process at a time, or poll if it cannot be watched.
+                // The postmaster has exited. Wait for one remaining process at a time.
                 let remaining = self.instance.target().processes();
                 if remaining.as_ref().is_ok_and(Vec::is_empty) {
                     return Ok(());
                 }
-                let exit_watch = remaining.iter().flatten().next().and_then(|process| {
-                    let exited = pidfd::open(process.pid).and_then(pidfd::watch).ok()?;
-                    process.still_alive().then_some(exited)
-                });
-                match exit_watch {
-                    Some(exited) => drop(tokio::time::timeout(SLOW_POLL, exited.readable()).await),
-                    None => tokio::time::sleep(POLL).await,
-                }
+                let first = remaining.iter().flatten().next().copied();
+                wait_briefly_for(first).await;
             }
             if progress.stalled_for(self.instance) >= stall {
-                return Err(PgError::Deadline {
-                    action: "wait for the server to exit",
-                    after: stall,
-                    why: self.describe_blockers(),
-                });
+                return Err(self.stall_error("wait for the server to exit", stall));
             }
         }
     }
@@ -255,6 +263,15 @@ impl Lifecycle<'_> {
         })
     }
 
+    /// The error for a shutdown that has made no progress for the time `after`.
+    fn stall_error(self, action: &'static str, after: Duration) -> PgError {
+        PgError::Deadline {
+            action,
+            after,
+            why: self.describe_blockers(),
+        }
+    }
+
     /// Lists the remaining processes with their titles, which show each session's user and activity.
     fn describe_blockers(self) -> String {
         let titles: Vec<String> = self
@@ -270,6 +287,18 @@ impl Lifecycle<'_> {
              in immediate mode",
             titles.join(", ")
         )
+    }
+}
+
+/// Waits up to `SLOW_POLL` for `process` to exit. Sleeps for `POLL` if there is none, or if it cannot be watched.
+async fn wait_briefly_for(process: Option<Process>) {
+    let exit_watch = process.and_then(|process| {
+        let exited = pidfd::open(process.pid).and_then(pidfd::watch).ok()?;
+        process.still_alive().then_some(exited)
+    });
+    match exit_watch {
+        Some(exited) => drop(tokio::time::timeout(SLOW_POLL, exited.readable()).await),
+        None => tokio::time::sleep(POLL).await,
     }
 }
 

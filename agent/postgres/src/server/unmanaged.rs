@@ -1,6 +1,7 @@
 //! Hands the server over to its operator: permanently for `pgctl leave`, or temporarily for `pgctl standalone`.
 //!
-//! The caller has ended every mechanism that fences the server, and knows that no other node is the primary.
+//! After `pgctl leave`, the server has a *plain* configuration, which needs nothing of pgctl. The caller has ended every
+//! mechanism that fences the server, and knows that no other node is the primary.
 
 use super::lifecycle::STANDBY_SIGNAL;
 use crate::configuration::conf::INCLUDE_FILE;
@@ -21,6 +22,13 @@ const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// A placeholder parameter, which is on while a primary runs without its agent.
 pub const STANDALONE_PARAMETER: &str = "pgctl.standalone";
+
+/// The role in which a server starts.
+#[derive(Clone, Copy)]
+enum Role {
+    Primary,
+    Standby,
+}
 
 impl Lifecycle<'_> {
     /// Writes the configuration of `plain`, and has a running server load it.
@@ -44,52 +52,51 @@ impl Lifecycle<'_> {
     /// # Errors
     /// Fails until the server is in that state. The call can be repeated.
     pub async fn complete_plain(self, plain: &PlainServer, may_start: bool) -> Result<(), PgError> {
-        let unexpected = |why: &str| Err(PgError::unexpected(ACTION, why));
+        let role = if plain.is_primary {
+            Role::Primary
+        } else {
+            Role::Standby
+        };
         if self.adopt().await.is_none() {
             if !may_start {
-                return unexpected("it is stopped; start it, if no other server has taken its role");
+                return fail("it is stopped; start it, if no other server has taken its role");
             }
-            self.start_unmanaged(plain.is_primary).await?;
+            self.start_unmanaged(role).await?;
         }
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        let holds = async |condition: &str| {
-            session
-                .value::<bool>(ACTION, &format!("SELECT {condition}"), SQL_TIMEOUT)
-                .await
-        };
-        match (plain.is_primary, holds("pg_is_in_recovery()").await?) {
-            (true, true) if may_start => {
+        let is_in_recovery = holds(&session, "pg_is_in_recovery()").await?;
+        match role {
+            Role::Primary if is_in_recovery && may_start => {
                 self.stop_completely().await?;
-                return unexpected("it is restarting as the primary");
+                return fail("it is restarting as the primary");
             }
-            (true, true) => {
-                return unexpected("it is a standby; promote it, if no other server is the primary");
+            Role::Primary if is_in_recovery => {
+                return fail("it is a standby; promote it, if no other server is the primary");
             }
-            (false, false) => return unexpected("it has been promoted"),
-            (true, false) | (false, true) => {}
+            Role::Standby if !is_in_recovery => return fail("it has been promoted"),
+            Role::Primary | Role::Standby => {}
         }
-        if !holds("coalesce(current_setting('pgctl.clients', true), '') = ''").await? {
-            return unexpected("it has not loaded its new configuration; see its log");
+        // Only the agent's configuration sets this parameter.
+        if !holds(
+            &session,
+            "coalesce(current_setting('pgctl.clients', true), '') = ''",
+        )
+        .await?
+        {
+            return fail("it has not loaded its new configuration; see its log");
         }
-        if plain.is_primary {
-            // This also proves that commits are acknowledged.
-            let role = quote_name(&self.instance.credentials().rewind_user);
-            session
-                .execute(
-                    ACTION,
-                    &format!("ALTER ROLE {role} NOLOGIN PASSWORD NULL"),
-                    SQL_TIMEOUT,
-                )
-                .await?;
-        } else {
-            let streams = format!(
-                "EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming' AND strpos(conninfo, '{PASSWORD_FILE}') > 0)"
-            );
-            if !holds(&streams).await? {
-                return unexpected("it is not streaming; see its log");
-            }
+        match role {
+            Role::Primary => self.disable_rewind_role(&session).await?,
+            Role::Standby => require_plain_streaming(&session).await?,
         }
         self.drop_unmaintained_slots(&session, plain).await
+    }
+
+    /// Takes away the rewind role's login. This also proves that commits are acknowledged.
+    async fn disable_rewind_role(self, session: &Session) -> Result<(), PgError> {
+        let role = quote_name(&self.instance.credentials().rewind_user);
+        let sql = format!("ALTER ROLE {role} NOLOGIN PASSWORD NULL");
+        session.execute(ACTION, &sql, SQL_TIMEOUT).await
     }
 
     async fn drop_unmaintained_slots(self, session: &Session, plain: &PlainServer) -> Result<(), PgError> {
@@ -133,7 +140,7 @@ impl Lifecycle<'_> {
         })
     }
 
-    async fn start_unmanaged(self, is_primary: bool) -> Result<(), PgError> {
+    async fn start_unmanaged(self, role: Role) -> Result<(), PgError> {
         let prepare = move |instance: &Instance| {
             let lifecycle = instance.lifecycle();
             lifecycle.require_usable_data()?;
@@ -141,9 +148,9 @@ impl Lifecycle<'_> {
             lifecycle.remove_stale_locks()?;
             lifecycle.prepare_socket_dir()?;
             let signal = instance.data_dir().join(STANDBY_SIGNAL);
-            match is_primary {
-                true => durable_file::remove(&signal),
-                false => durable_file::replace(&signal, "", 0o600).map(drop),
+            match role {
+                Role::Primary => durable_file::remove(&signal),
+                Role::Standby => durable_file::replace(&signal, "", 0o600).map(drop),
             }
         };
         self.instance.run_blocking(prepare).await?;
@@ -169,6 +176,16 @@ impl Lifecycle<'_> {
         self.instance
             .config_files()
             .write_admission_files(&ServerConf::standalone())?;
+        self.append_standalone_settings()?;
+        self.start_unmanaged(Role::Primary).await?;
+        self.wait_for_primary(STALL_TIMEOUT).await?;
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
+        let commit = "SELECT pg_logical_emit_message(true, 'pgctl', 'standalone')";
+        session.execute(ACTION, commit, SQL_TIMEOUT).await
+    }
+
+    /// Overrides the agent's settings, so that the server waits for no standby and restarts after a crash.
+    fn append_standalone_settings(self) -> Result<(), PgError> {
         let mut overrides = format!(
             "\n# pgctl standalone\n{STANDALONE_PARAMETER} = on\nsynchronous_standby_names = ''\nrestart_after_crash = on\n"
         );
@@ -178,11 +195,7 @@ impl Lifecycle<'_> {
         let path = self.config.data_dir.join(INCLUDE_FILE);
         let content = os_account::read(&path).map_err(PgError::file("read", &path))?;
         durable_file::replace(&path, [content, overrides.into_bytes()].concat(), 0o600)?;
-        self.start_unmanaged(true).await?;
-        self.wait_for_primary(STALL_TIMEOUT).await?;
-        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        let commit = "SELECT pg_logical_emit_message(true, 'pgctl', 'standalone')";
-        session.execute(ACTION, commit, SQL_TIMEOUT).await
+        Ok(())
     }
 
     /// Returns whether the server has no database or relation besides those of `initdb` and the agent.
@@ -201,43 +214,61 @@ impl Lifecycle<'_> {
     #[must_use]
     pub fn systemd_unit(self) -> String {
         let word = |path: &std::path::Path| shell_word(&path.to_string_lossy());
-        let shell = |script: String| {
-            let escaped = script
-                .replace('\\', "\\\\")
-                .replace('"', "\\\"")
-                .replace('%', "%%")
-                .replace('$', "$$");
-            format!("/bin/sh -c \"{escaped}\"")
-        };
-        let (config, user) = (self.config, &self.instance.account().name);
+        let cluster = &self.config.cluster_name;
+        let user = &self.instance.account().name;
         let pg_ctl = format!(
             "{} -D {}",
             word(&self.instance.binaries().program("pg_ctl")),
-            word(&config.data_dir)
+            word(&self.config.data_dir)
         );
-        let (sockets, log) = (
-            word(&config.socket_dir),
-            word(&self.instance.server_logs().log_path()),
-        );
-        let environment = config
-            .environment_file
-            .iter()
-            .map(|path| format!("EnvironmentFile={}\n", path.display()));
+        let sockets = word(&self.config.socket_dir);
+        let log = word(&self.instance.server_logs().log_path());
+        let environment = match &self.config.environment_file {
+            Some(path) => format!("EnvironmentFile={}\n", path.display()),
+            None => String::new(),
+        };
+        let owner = shell_word(user);
+        let prepare = exec_line(&format!("test -d {sockets} || install -d -o {owner} {sockets}"));
+        let start = exec_line(&format!("{pg_ctl} status || {pg_ctl} -l {log} -t 3600 start"));
+        let reload = exec_line(&format!("{pg_ctl} reload"));
+        let stop = exec_line(&format!("! {pg_ctl} status || {pg_ctl} -m fast -t 3600 stop"));
         format!(
-            "[Unit]\nDescription=PostgreSQL cluster {}\nAfter=network-online.target remote-fs.target\n\
+            "[Unit]\nDescription=PostgreSQL cluster {cluster}\nAfter=network-online.target remote-fs.target\n\
              Wants=network-online.target\n\n\
-             [Service]\nType=oneshot\nRemainAfterExit=yes\nUser={user}\n{}ExecStartPre=+{}\nExecStart={}\n\
-             ExecReload={}\nExecStop={}\nTimeoutStopSec=1h\n\n\
-             [Install]\nWantedBy=multi-user.target\n",
-            config.cluster_name,
-            String::from_iter(environment),
-            shell(format!(
-                "test -d {sockets} || install -d -o {} {sockets}",
-                shell_word(user)
-            )),
-            shell(format!("{pg_ctl} status || {pg_ctl} -l {log} -t 3600 start")),
-            shell(format!("{pg_ctl} reload")),
-            shell(format!("! {pg_ctl} status || {pg_ctl} -m fast -t 3600 stop")),
+             [Service]\nType=oneshot\nRemainAfterExit=yes\nUser={user}\n{environment}ExecStartPre=+{prepare}\n\
+             ExecStart={start}\nExecReload={reload}\nExecStop={stop}\nTimeoutStopSec=1h\n\n\
+             [Install]\nWantedBy=multi-user.target\n"
         )
     }
+}
+
+/// Returns the value of a systemd `Exec*` directive that runs the shell `script`.
+fn exec_line(script: &str) -> String {
+    let escaped = script
+        .replace('\\', "\\\\")
+        .replace('"', "\\\"")
+        .replace('%', "%%")
+        .replace('$', "$$");
+    format!("/bin/sh -c \"{escaped}\"")
+}
+
+/// Fails unless the standby streams with the password file of its plain configuration.
+async fn require_plain_streaming(session: &Session) -> Result<(), PgError> {
+    let streams = format!(
+        "EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming' AND strpos(conninfo, '{PASSWORD_FILE}') > 0)"
+    );
+    if !holds(session, &streams).await? {
+        return fail("it is not streaming; see its log");
+    }
+    Ok(())
+}
+
+/// Evaluates an SQL `condition`.
+async fn holds(session: &Session, condition: &str) -> Result<bool, PgError> {
+    let sql = format!("SELECT {condition}");
+    session.value(ACTION, &sql, SQL_TIMEOUT).await
+}
+
+fn fail(why: &str) -> Result<(), PgError> {
+    Err(PgError::unexpected(ACTION, why))
 }

@@ -121,6 +121,7 @@ impl Roles<'_> {
         result
     }
 
+    /// Repairs the attributes, password, settings and privileges of one role.
     async fn reconcile_role(
         self,
         session: Option<&Session>,
@@ -131,10 +132,9 @@ impl Roles<'_> {
         let postmaster = self.instance.process().pid();
         let privileges = self.privileges(role);
         let (found, lacking) = self.inspect(session, role.name, &privileges).await?;
-        // The other voters query the primary as this role every second. An operator's own `log_statement` stays.
-        let is_quiet = found
+        let has_log_setting = found
             .iter()
-            .flat_map(|it| &it.settings)
+            .flat_map(|state| &state.settings)
             .any(|(_, setting)| setting.starts_with("log_statement="));
         let mut faults = RoleFault::find(found.as_ref(), &verifier.hash, role.replicates);
         if !faults.is_empty() {
@@ -154,21 +154,13 @@ impl Roles<'_> {
             let faults: Vec<String> = faults.iter().map(RoleFault::describe).collect();
             repairs.push(format!("repaired role \"{}\" ({})", role.name, faults.join(", ")));
         }
-        if role.rewinds && !is_quiet {
-            let name = quote_name(role.name);
-            let sql = format!(
-                "{BEGIN_CHANGE}; ALTER ROLE {name} SET log_statement = none; ALTER ROLE {name} SET log_min_duration_statement = -1; \
-                 ALTER ROLE {name} SET log_duration = off"
-            );
-            self.query(session, &sql).await?;
+        // The other voters query the primary as this role every second. An operator's own `log_statement` stays.
+        if role.rewinds && !has_log_setting {
+            self.query(session, &disable_logging_sql(role)).await?;
         }
         if !lacking.is_empty() {
-            let grant =
-                |it: &&Privilege| format!("GRANT {} TO {}{}", it.name, quote_name(role.name), it.options);
-            let grants: Vec<String> = lacking.iter().map(grant).collect();
-            self.query(session, &format!("{BEGIN_CHANGE}; {}", grants.join("; ")))
-                .await?;
-            let names: Vec<&str> = lacking.iter().map(|it| it.name.as_str()).collect();
+            self.query(session, &grant_sql(role, &lacking)).await?;
+            let names: Vec<&str> = lacking.iter().map(|privilege| privilege.name.as_str()).collect();
             repairs.push(format!("granted {} to role \"{}\"", names.join(", "), role.name));
         }
         Ok(())
@@ -289,6 +281,25 @@ pub fn upgrade_role_sql(password: &str) -> String {
          ALTER ROLE {UPGRADE_ROLE} SET client_encoding = SQL_ASCII; \
          ALTER ROLE {UPGRADE_ROLE} WITH LOGIN SUPERUSER REPLICATION PASSWORD {verifier}"
     )
+}
+
+/// Returns the statements that keep the queries of `role` out of the server log.
+fn disable_logging_sql(role: &AgentRole<'_>) -> String {
+    let name = quote_name(role.name);
+    format!(
+        "{BEGIN_CHANGE}; ALTER ROLE {name} SET log_statement = none; ALTER ROLE {name} SET log_min_duration_statement = -1; \
+         ALTER ROLE {name} SET log_duration = off"
+    )
+}
+
+/// Returns the statements that grant `privileges` to `role`, in one transaction.
+fn grant_sql(role: &AgentRole<'_>, privileges: &[&Privilege]) -> String {
+    let name = quote_name(role.name);
+    let grants: Vec<String> = privileges
+        .iter()
+        .map(|privilege| format!("GRANT {} TO {name}{}", privilege.name, privilege.options))
+        .collect();
+    format!("{BEGIN_CHANGE}; {}", grants.join("; "))
 }
 
 /// Returns the statements that remove `faults` from `role`, in one transaction.

@@ -26,11 +26,12 @@ const TABLESPACES: &str = "SELECT format('CREATE TABLESPACE %I OWNER %s LOCATION
 const SETTINGS_OF_ALL: &str = "SELECT format('INSERT INTO pg_db_role_setting VALUES (0, 0, %L);', setconfig) \
     FROM pg_db_role_setting WHERE (setdatabase, setrole) = (0, 0)";
 
-/// Dropping it stops the server and removes its files.
+/// A temporary server. Dropping it stops the server and removes its files.
 pub struct TrialServer {
     instance: Instance,
     server: TempServer,
     bin_dir: PathBuf,
+    /// The connection to the temporary server.
     pub local: LocalServer,
     /// The server that it imitates.
     real: LocalServer,
@@ -77,16 +78,21 @@ impl TrialServer {
         let arguments = [&["--globals-only", "--no-tablespaces"], options].concat();
         self.load_output_of("pg_dumpall", &arguments).await?;
         if !options.contains(&"--no-tablespaces") {
-            let entries = std::fs::read_dir(self.instance.data_dir().join("pg_tblspc"));
-            for entry in entries.into_iter().flatten().flatten() {
-                let dir = self.server.dir().join(entry.file_name());
-                os_account::create_dir_all(&dir).map_err(PgError::file("create", &dir))?;
-            }
-            let prefix = pg_quote::literal(&format!("{}/", self.server.dir().display()));
-            let query = TABLESPACES.replace("$DIR", &prefix);
-            self.load_output_of("psql", &["-Atc", &query]).await?;
+            self.create_tablespaces().await?;
         }
         Ok(())
+    }
+
+    /// Creates each of the real server's tablespaces in a subdirectory that is named after its OID.
+    async fn create_tablespaces(&self) -> Result<(), PgError> {
+        let entries = std::fs::read_dir(self.instance.data_dir().join("pg_tblspc"));
+        for entry in entries.into_iter().flatten().flatten() {
+            let dir = self.server.dir().join(entry.file_name());
+            os_account::create_dir_all(&dir).map_err(PgError::file("create", &dir))?;
+        }
+        let prefix = pg_quote::literal(&format!("{}/", self.server.dir().display()));
+        let query = TABLESPACES.replace("$DIR", &prefix);
+        self.load_output_of("psql", &["-Atc", &query]).await
     }
 
     /// Returns the encoding of `database` on the real server. A script must have that encoding, whatever the server's
@@ -113,6 +119,7 @@ impl TrialServer {
         let encoding = self.real_encoding(database).await?;
         let real = self.real.login(database).with_encoding(&encoding);
         let dump = programs.run("pg_dump", &arguments, real, b"").await?;
+        // The script drops `database`, so it must begin in another one.
         let other = if database == DEFAULT_DATABASE {
             TEMPLATE_DATABASE
         } else {
@@ -133,22 +140,20 @@ impl TrialServer {
         let mut server = create(instance, dir).await?;
         // From version 16 on, a dump can name the first superuser as the grantor of any role.
         let session = instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        let first: String = session
+        let first_superuser: String = session
             .value(
                 "read the first superuser",
                 "SELECT pg_get_userbyid(10)",
                 SQL_TIMEOUT,
             )
             .await?;
-        let initdb = [
-            "--no-sync",
-            "--encoding=UTF8",
-            "--locale=C",
-            "--username",
-            &first,
-            "--pgdata",
-        ];
-        let initdb = initdb.into_iter().fold(Program::new("initdb"), Program::arg);
+        let initdb = Program::new("initdb")
+            .arg("--no-sync")
+            .arg("--encoding=UTF8")
+            .arg("--locale=C")
+            .arg("--username")
+            .arg(&first_superuser)
+            .arg("--pgdata");
         instance
             .programs()
             .run(initdb.arg(server.data_dir()), |_| false)
@@ -161,14 +166,7 @@ impl TrialServer {
         let mut trial = TrialServer::new(instance, server, instance.binaries().dir());
         trial.real.application = AGENT_APPLICATION;
         trial.start(&[]).await?;
-        // The dump may take the first superuser's login away.
-        let superuser = std::mem::replace(&mut trial.local.user, first);
-        let create = format!(
-            "SELECT format('CREATE ROLE %I SUPERUSER LOGIN;', {})",
-            pg_quote::literal(&superuser)
-        );
-        trial.load_output_of("psql", &["-Atc", &create]).await?;
-        trial.local.user = superuser;
+        trial.create_agent_superuser(first_superuser).await?;
         // A provider of labels need not be loaded in the database in which the roles are created.
         trial
             .copy_globals(&["--no-role-passwords", "--no-security-labels"])
@@ -179,6 +177,19 @@ impl TrialServer {
             .copy_database(database, &["--exclude-schema=pgctl", "--lock-wait-timeout=5000"])
             .await?;
         Ok(trial)
+    }
+
+    /// Logs in as `first_superuser`, which `initdb` has created, and creates the agent's superuser. All later logins use
+    /// that, because the dump may take the first superuser's login away.
+    async fn create_agent_superuser(&mut self, first_superuser: String) -> Result<(), PgError> {
+        let superuser = std::mem::replace(&mut self.local.user, first_superuser);
+        let create = format!(
+            "SELECT format('CREATE ROLE %I SUPERUSER LOGIN;', {})",
+            pg_quote::literal(&superuser)
+        );
+        self.load_output_of("psql", &["-Atc", &create]).await?;
+        self.local.user = superuser;
+        Ok(())
     }
 }
 

@@ -26,39 +26,9 @@ pub(crate) fn remove_incomplete(data_dir: &Path, control: &ControlData) -> Resul
         .filter_map(|entry| parse_segment_name(entry.file_name().to_str()?, segment_size))
         .map(|(timeline, start)| (start, timeline))
         .collect();
-    // Whether a timeline's segment file contains the page at this address, or `None` if the file cannot be read. A
-    // recycled file still has the pages of an earlier segment.
-    let has_page = |timeline: TimelineId, page_lsn: u64| {
-        let file =
-            os_account::open(directory.join(segment_name(timeline, Lsn(page_lsn), segment_size))).ok()?;
-        let mut address = [0; 8];
-        file.read_exact_at(&mut address, page_lsn % segment_size + PAGE_ADDRESS_OFFSET)
-            .ok()?;
-        Some(u64::from_ne_bytes(address) == page_lsn)
-    };
     // Only a file with the same start as its predecessor can hide an earlier timeline's file.
     for (&(previous_start, _), &(start, timeline)) in segments.iter().zip(segments.iter().skip(1)) {
-        let Some(history) = (previous_start == start)
-            .then(|| history(data_dir, timeline).ok())
-            .flatten()
-        else {
-            continue;
-        };
-        // At each switch, `switch.timeline` ended at the LSN `switch.end`.
-        let mut switches_in_segment = history
-            .switches
-            .iter()
-            .filter(|switch| start < switch.end && switch.end.0 < start.0 + segment_size);
-        // The file hides WAL if it lacks the last page before a switch, and the old timeline's file has that page.
-        let hides_wal = switches_in_segment.any(|switch| {
-            // Round the last byte before the switch down to the start of its page.
-            let last_page = (switch.end.0 - 1) / control.page_size * control.page_size;
-            (
-                has_page(timeline, last_page),
-                has_page(switch.timeline, last_page),
-            ) == (Some(false), Some(true))
-        });
-        if hides_wal {
+        if previous_start == start && hides_wal(data_dir, control, timeline, start) {
             let file = segment_name(timeline, start, segment_size);
             tracing::info!(
                 file,
@@ -68,4 +38,36 @@ pub(crate) fn remove_incomplete(data_dir: &Path, control: &ControlData) -> Resul
         }
     }
     Ok(())
+}
+
+/// Returns whether the file of `timeline` for the segment at `start` lacks the last page before a timeline switch,
+/// while the old timeline's file has that page.
+fn hides_wal(data_dir: &Path, control: &ControlData, timeline: TimelineId, start: Lsn) -> bool {
+    let Ok(history) = history(data_dir, timeline) else {
+        return false;
+    };
+    let segment_size = control.segment_size;
+    // At each switch, `switch.timeline` ended at the LSN `switch.end`.
+    let mut switches_in_segment = history
+        .switches
+        .iter()
+        .filter(|switch| start < switch.end && switch.end.0 < start.0 + segment_size);
+    switches_in_segment.any(|switch| {
+        // Round the last byte before the switch down to the start of its page.
+        let last_page = Lsn((switch.end.0 - 1) / control.page_size * control.page_size);
+        let in_new_file = has_page(data_dir, timeline, last_page, segment_size);
+        let in_old_file = has_page(data_dir, switch.timeline, last_page, segment_size);
+        in_new_file == Some(false) && in_old_file == Some(true)
+    })
+}
+
+/// Returns whether the segment file of `timeline` contains `page`, or `None` if the file cannot be read. A recycled file
+/// still has the pages of an earlier segment.
+fn has_page(data_dir: &Path, timeline: TimelineId, page: Lsn, segment_size: u64) -> Option<bool> {
+    let path = pg_wal_dir(data_dir).join(segment_name(timeline, page, segment_size));
+    let file = os_account::open(path).ok()?;
+    let mut address = [0; 8];
+    file.read_exact_at(&mut address, page.0 % segment_size + PAGE_ADDRESS_OFFSET)
+        .ok()?;
+    Some(u64::from_ne_bytes(address) == page.0)
 }

@@ -10,6 +10,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use pg_conf_files::file_settings;
 use pg_formats::{Lsn, TimelineHistory, TimelineId};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -36,6 +37,51 @@ impl Drop for KillOnDrop {
     }
 }
 
+/// The value of `archive_mode`, if archiving is enabled.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ArchiveMode {
+    /// Only a running primary archives.
+    On,
+    /// Every running server archives every segment itself.
+    Always,
+}
+
+/// How the server is configured to archive.
+struct Archiving {
+    mode: ArchiveMode,
+    command: String,
+    /// Whether the operator has set `pgctl.archive_command`, which runs in addition to pgctl's command.
+    has_kept_command: bool,
+}
+
+impl Archiving {
+    /// Returns `None` if the agent has nothing to run: archiving is off, has no command, or uses a library.
+    fn from_settings(settings: &BTreeMap<String, String>) -> Option<Archiving> {
+        let setting = |name: &str| settings.get(name).map_or("", |value| value.trim());
+        let mode = match setting("archive_mode").to_ascii_lowercase().as_str() {
+            "always" => ArchiveMode::Always,
+            "on" | "true" | "yes" | "1" => ArchiveMode::On,
+            _ => return None,
+        };
+        let command = setting("archive_command");
+        if command.is_empty() || !setting("archive_library").is_empty() {
+            return None;
+        }
+        Some(Archiving {
+            mode,
+            command: command.to_owned(),
+            has_kept_command: !setting(agent_core::cluster::KEPT_ARCHIVE_COMMAND).is_empty(),
+        })
+    }
+
+    /// Returns whether the agent must archive `segment`.
+    fn is_agents_task(&self, backlog: &Backlog, segment: &Segment) -> bool {
+        let includes = |mode| backlog.includes(segment.timeline, segment.end, mode);
+        // Standbys do not run a kept command, so only this node can give it the segments that it wrote.
+        includes(self.mode) || (self.has_kept_command && includes(ArchiveMode::On))
+    }
+}
+
 /// Which segments the agent may archive.
 #[derive(Debug, Clone)]
 pub struct Backlog {
@@ -48,27 +94,23 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Returns whether the agent may archive the segment of `timeline` that ends at `end`. `mode_is_always` means that
-    /// `archive_mode` is `always`, so every running server archives every segment itself.
-    fn includes(&self, timeline: TimelineId, end: Lsn, mode_is_always: bool) -> bool {
-        // Whether the volume is full and archiving this segment lets it be removed. False if the option is `None`.
-        let frees_space = Some(end) <= self.removable_before;
-        // With `always`, step in only to free space. Otherwise archive only segments that this node wrote: `pg_rewind`
-        // copies the new primary's status files, and archiving one of its segments twice could block its archiver
-        // forever.
-        let responsible = if mode_is_always {
-            frees_space
-        } else {
-            self.own_timelines.contains(&timeline)
+    /// Returns whether the agent may archive the segment of `timeline` that ends at `end`.
+    fn includes(&self, timeline: TimelineId, end: Lsn, mode: ArchiveMode) -> bool {
+        let frees_space = self.removable_before.is_some_and(|limit| end <= limit);
+        let is_responsible = match mode {
+            ArchiveMode::Always => frees_space,
+            // Archive only segments that this node wrote: `pg_rewind` copies the new primary's status files, and
+            // archiving one of its segments twice could block its archiver forever.
+            ArchiveMode::On => self.own_timelines.contains(&timeline),
         };
-        // Skip WAL after the fork, where the primary's history leaves `timeline`. Without a primary, the next fork is
-        // unknown. It cannot precede WAL that the running members have, so segments that free space are still safe.
-        // `end_of` is `None` for a timeline outside the history, which excludes all of its segments.
-        responsible
-            && self
-                .history
-                .as_ref()
-                .map_or(frees_space, |history| Some(end) <= history.end_of(timeline))
+        let precedes_fork = match &self.history {
+            // A timeline outside the primary's history has no end, which excludes all of its segments.
+            Some(history) => history.end_of(timeline).is_some_and(|fork| end <= fork),
+            // Without a primary, the next fork is unknown. It cannot precede WAL that the running members have, so
+            // segments that free space are still safe.
+            None => frees_space,
+        };
+        is_responsible && precedes_fork
     }
 }
 
@@ -159,27 +201,18 @@ impl WalArchiver<'_> {
             .instance
             .run_blocking(|instance| Ok(file_settings(instance.data_dir())))
             .await?;
-        let setting = |name: &str| settings.get(name).map_or("", |value| value.trim());
-        let mode_is_always = match setting("archive_mode").to_ascii_lowercase().as_str() {
-            "always" => true,
-            "on" | "true" | "yes" | "1" => false,
-            // Archiving is off.
-            _ => return Ok(()),
-        };
-        let command = setting("archive_command");
-        // There is nothing to run without a command, or if the server archives through a library.
-        if command.is_empty() || !setting("archive_library").is_empty() {
+        let Some(archiving) = Archiving::from_settings(&settings) else {
             return Ok(());
-        }
-        // Standbys do not run a kept command, so only this node can give it the segments that it wrote.
-        let others_archive = mode_is_always && setting(agent_core::cluster::KEPT_ARCHIVE_COMMAND).is_empty();
+        };
         let mut failures = Vec::new();
         for segment in waiting {
-            let includes = |others_archive| backlog.includes(segment.timeline, segment.end, others_archive);
-            if !includes(mode_is_always) && !includes(others_archive) {
+            if !archiving.is_agents_task(backlog, &segment) {
                 continue;
             }
-            match self.archive_segment(command, &segment, mode_is_always).await {
+            match self
+                .archive_segment(&archiving.command, &segment, archiving.mode)
+                .await
+            {
                 Ok(()) => {}
                 Err(error @ PgError::Deadline { .. }) => return Err(error),
                 Err(error) => failures.push(error),
@@ -197,7 +230,7 @@ impl WalArchiver<'_> {
         self,
         command: &str,
         segment: &Segment,
-        mode_is_always: bool,
+        mode: ArchiveMode,
     ) -> Result<(), PgError> {
         let [ready, done] =
             [".ready", ".done"].map(|suffix| segment.status_path(self.config.data_dir.as_path(), suffix));
@@ -210,7 +243,7 @@ impl WalArchiver<'_> {
         let may_archive = self.instance.run_blocking(move |instance| {
             // A running primary has an archiver. A running standby has one only with `archive_mode = always`.
             let has_archiver = instance.process().pid().is_some()
-                && (mode_is_always || !instance.data_dir().join(STANDBY_SIGNAL).exists());
+                && (mode == ArchiveMode::Always || !instance.data_dir().join(STANDBY_SIGNAL).exists());
             Ok(!has_archiver
                 && instance.data_directory().job().is_none()
                 && required.iter().all(|path| path.exists()))
@@ -314,32 +347,31 @@ mod tests {
 
     #[test]
     fn only_own_segments_before_the_fork_are_archived() {
-        // The new primary's timeline 9 forked from this node's timeline 5 at LSN 0/30. The last argument of `includes`
-        // is `mode_is_always`.
+        // The new primary's timeline 9 forked from this node's timeline 5 at LSN 0/30.
         let (own, next) = (TimelineId(5), TimelineId(9));
         let mut backlog = Backlog {
             history: TimelineHistory::parse(next, "5\t0/30\tx\n"),
             own_timelines: vec![own],
             removable_before: None,
         };
-        assert!(backlog.includes(own, Lsn(0x30), false));
+        assert!(backlog.includes(own, Lsn(0x30), ArchiveMode::On));
         assert!(
-            !backlog.includes(own, Lsn(0x40), false),
+            !backlog.includes(own, Lsn(0x40), ArchiveMode::On),
             "a segment after the fork must not be archived"
         );
         assert!(
-            !backlog.includes(next, Lsn(0x40), false),
+            !backlog.includes(next, Lsn(0x40), ArchiveMode::On),
             "a segment of the new primary must not be archived"
         );
         backlog.history = None;
         assert!(
-            !backlog.includes(own, Lsn(0x10), false),
+            !backlog.includes(own, Lsn(0x10), ArchiveMode::On),
             "no segment may be archived while the fork is unknown"
         );
         backlog.removable_before = Some(Lsn(0x10));
-        for mode_is_always in [false, true] {
-            assert!(backlog.includes(own, Lsn(0x10), mode_is_always));
-            assert!(!backlog.includes(own, Lsn(0x20), mode_is_always));
+        for mode in [ArchiveMode::On, ArchiveMode::Always] {
+            assert!(backlog.includes(own, Lsn(0x10), mode));
+            assert!(!backlog.includes(own, Lsn(0x20), mode));
         }
     }
 }

@@ -4,6 +4,7 @@
 //! The *horizon* is the oldest WAL position that anything still needs. Only segments before it are removed.
 
 use crate::configuration::owned_settings::{RESTORE_COMMAND_RELOAD_VERSION, same_value};
+use crate::data_directory::control_file::ControlData;
 use crate::replication::logical_slots::restart_lsn;
 use crate::wal::wal_backlog::{file_names, segments};
 use crate::{
@@ -12,6 +13,34 @@ use crate::{
 use pg_conf_files::file_settings;
 use pg_formats::{ControlFile, Lsn};
 use std::collections::BTreeMap;
+
+/// The WAL that recovery, a setting or a replication slot needs.
+#[derive(Clone, Copy)]
+enum Need {
+    Nothing,
+    From(Lsn),
+    /// An unknown requirement retains all WAL.
+    Unknown,
+}
+
+impl Need {
+    fn from_known(start: Option<Lsn>) -> Need {
+        start.map_or(Need::Unknown, Need::From)
+    }
+}
+
+/// Returns the oldest position that crash recovery from `redo` or one of `needs` requires, or `None` if it is unknown.
+fn oldest_needed(redo: Lsn, needs: &[Need]) -> Option<Lsn> {
+    let mut horizon = redo;
+    for need in needs {
+        match need {
+            Need::Nothing => {}
+            Need::From(start) => horizon = horizon.min(*start),
+            Need::Unknown => return None,
+        }
+    }
+    Some(horizon)
+}
 
 /// Returns the end position in the name of a WAL summary file. It follows 24 hexadecimal digits: 8 for the timeline and
 /// 16 for the start position.
@@ -86,38 +115,66 @@ impl WalArchiver<'_> {
             .and_then(|file| file.sync_all())
             .map_err(PgError::file("flush", &path))?;
 
-        // `wal_keep_size` counts back from the end of the WAL. Estimate that end from the checkpoint and the complete
-        // segments, which have an archive status file.
         let settings = file_settings(data_dir);
+        let mut needs = vec![
+            self.need_of_keep_size(&settings, &control)?,
+            self.need_of_summarizer(&settings)?,
+        ];
+        needs.extend(self.needs_of_slots(&control, members, ignored_slots)?);
+        Ok(oldest_needed(control.file.redo, &needs))
+    }
+
+    /// `wal_keep_size` counts back from the end of the WAL. That end is estimated from the checkpoint and the complete
+    /// segments, which have an archive status file.
+    fn need_of_keep_size(
+        self,
+        settings: &BTreeMap<String, String>,
+        control: &ControlData,
+    ) -> Result<Need, PgError> {
         let mut wal_end = control.file.checkpoint;
         for suffix in [".ready", ".done"] {
-            let complete = segments(data_dir, suffix, control.segment_size)?;
-            wal_end = complete
-                .iter()
-                .fold(wal_end, |wal_end, segment| wal_end.max(segment.end));
+            for segment in segments(&self.config.data_dir, suffix, control.segment_size)? {
+                wal_end = wal_end.max(segment.end);
+            }
         }
         let keep_mib = settings
             .get("wal_keep_size")
             .and_then(|size| size.strip_suffix("MB")?.parse::<u64>().ok());
-        // Start with what `wal_keep_size` and crash recovery need. Each further requirement lowers the horizon with
-        // `min`. An unknown requirement is `None`, which is less than any `Some`, so it retains all WAL.
-        let mut horizon = keep_mib
-            .map(|mib| Lsn(wal_end.0.saturating_sub(mib.saturating_mul(1 << 20))))
-            .min(Some(control.file.redo));
+        let start = keep_mib.map(|mib| Lsn(wal_end.0.saturating_sub(mib.saturating_mul(1 << 20))));
+        Ok(Need::from_known(start))
+    }
 
-        // The WAL summarizer of PostgreSQL 17 and later needs the WAL after its newest summary.
-        if self.instance.major() >= 17
-            && settings
-                .get("summarize_wal")
-                .is_some_and(|value| !same_value("off", value))
-        {
-            let names = file_names(&wal_files::pg_wal_dir(data_dir).join("summaries"))?;
-            horizon = horizon.min(names.iter().rev().find_map(|name| summary_end(name)));
+    /// The WAL summarizer of PostgreSQL 17 and later needs the WAL after its newest summary.
+    fn need_of_summarizer(self, settings: &BTreeMap<String, String>) -> Result<Need, PgError> {
+        let is_enabled = settings
+            .get("summarize_wal")
+            .is_some_and(|value| !same_value("off", value));
+        if self.instance.major() < 17 || !is_enabled {
+            return Ok(Need::Nothing);
         }
+        let names = file_names(&wal_files::pg_wal_dir(&self.config.data_dir).join("summaries"))?;
+        let newest_end = names.iter().rev().find_map(|name| summary_end(name));
+        Ok(Need::from_known(newest_end))
+    }
 
-        // Each replication slot needs the WAL from its `restart_lsn` onward.
+    /// Each replication slot needs the WAL from its `restart_lsn` onward.
+    fn needs_of_slots(
+        self,
+        control: &ControlData,
+        members: &BTreeMap<String, ControlFile>,
+        ignored_slots: &[String],
+    ) -> Result<Vec<Need>, PgError> {
+        let data_dir = self.config.data_dir.as_path();
         let history = wal_files::history(data_dir, control.file.newest_timeline()).ok();
+        let is_on_own_history = |member: &&ControlFile| {
+            let timeline_end = history
+                .as_ref()
+                .and_then(|history| history.end_of(member.timeline));
+            member.system_id == control.file.system_id
+                && timeline_end.is_some_and(|end| member.checkpoint < end)
+        };
         let slots_dir = data_dir.join("pg_replslot");
+        let mut needs = Vec::new();
         for name in file_names(&slots_dir)? {
             // The server discards a slot whose creation or removal was interrupted.
             if name.ends_with(".tmp") || ignored_slots.contains(&name) {
@@ -127,18 +184,17 @@ impl WalArchiver<'_> {
             let slot_restart = restart_lsn(&os_account::read(&path).map_err(PgError::file("read", &path))?);
             // A member whose checkpoint is on this server's history needs no WAL before that checkpoint's redo
             // position, even if its slot is older.
-            let member = members.get(&name).filter(|member| {
-                let leaves_history_at = history
-                    .as_ref()
-                    .and_then(|history| history.end_of(member.timeline));
-                member.system_id == control.file.system_id && Some(member.checkpoint) < leaves_history_at
+            let member_redo = members
+                .get(&name)
+                .filter(is_on_own_history)
+                .map(|member| member.redo);
+            needs.push(match slot_restart {
+                // The slot reserves no WAL.
+                Some(Lsn(0)) => Need::Nothing,
+                _ => Need::from_known(slot_restart.max(member_redo)),
             });
-            // Zero means that the slot reserves no WAL.
-            if slot_restart != Some(Lsn(0)) {
-                horizon = horizon.min(slot_restart.max(member.map(|member| member.redo)));
-            }
         }
-        Ok(horizon)
+        Ok(needs)
     }
 
     /// Removes the archived segments before `WalArchiver::wal_horizon`, and returns their number. The server may be
@@ -157,18 +213,15 @@ impl WalArchiver<'_> {
                 let horizon = instance
                     .wal_archiver()
                     .read_wal_horizon(&members, &ignored_slots)?;
+                let segment_size = instance.data_directory().existing_control()?.segment_size;
                 let mut removed = 0;
-                for segment in segments(
-                    data_dir,
-                    ".done",
-                    instance.data_directory().existing_control()?.segment_size,
-                )? {
+                for segment in segments(data_dir, ".done", segment_size)? {
                     // Stop if another operation has claimed the data directory.
                     if instance.data_directory().job().is_some() {
                         break;
                     }
                     // Strictly before: a reader that starts at a segment boundary may open the preceding segment.
-                    if Some(segment.end) < horizon {
+                    if horizon.is_some_and(|horizon| segment.end < horizon) {
                         durable_file::remove(&wal_files::pg_wal_dir(data_dir).join(&segment.name))?;
                         durable_file::remove(&segment.status_path(data_dir, ".done"))?;
                         removed += 1;

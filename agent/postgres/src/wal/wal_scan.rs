@@ -10,6 +10,7 @@ use pg_formats::layout::overwrite_contrecord_flag;
 use pg_formats::{Lsn, TimelineHistory, TimelineId, WalEnd};
 use std::fs::File;
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -17,6 +18,16 @@ use std::path::{Path, PathBuf};
 const PAGE_HEADER: u64 = 24;
 const SEGMENT_HEADER: u64 = 40;
 const RECORD_HEADER: usize = 24;
+/// The offsets of `xlp_magic`, `xlp_info` and `xlp_pageaddr` in a page header.
+const MAGIC_OFFSET: usize = 0;
+const FLAGS_OFFSET: usize = 2;
+const PAGE_ADDRESS_OFFSET: usize = 8;
+/// The offsets of `xl_prev`, `xl_info` and `xl_rmid` in a record header.
+const PREVIOUS_OFFSET: usize = 8;
+const INFO_OFFSET: usize = 16;
+const RESOURCE_MANAGER_OFFSET: usize = 17;
+/// The resource manager of a segment switch record.
+const RM_XLOG_ID: u8 = 0;
 /// The offset of `xl_crc`, which covers the record's data and then the header before it.
 const CRC_OFFSET: usize = 20;
 /// A flag in a page's `xlp_info`: the page continues a record.
@@ -169,11 +180,11 @@ impl Reader<'_> {
             if !self.load_page(page_start, timeline)? {
                 return Ok(Record::Invalid);
             }
-            // Check and skip the page header. Its flags, at byte 2, must mark a continuation exactly if the record
-            // began on an earlier page.
+            // Check and skip the page header. Its flags must mark a continuation exactly if the record began
+            // on an earlier page.
             if at == page_start {
-                let flags = u16::from_ne_bytes(field(&self.page, 2));
-                let magic = u16::from_ne_bytes(field(&self.page, 0));
+                let flags = u16::from_ne_bytes(field(&self.page, FLAGS_OFFSET));
+                let magic = u16::from_ne_bytes(field(&self.page, MAGIC_OFFSET));
                 if start.is_some() && flags & overwrite_contrecord_flag(magic) != 0 {
                     return Ok(Record::Overwritten { page: page_start });
                 }
@@ -202,20 +213,28 @@ impl Reader<'_> {
             bytes_left -= part.len();
             at += part.len() as u64;
         }
-        let crc = crc32c::crc32c_append(crc, &header[..CRC_OFFSET]);
-        // Byte 17 is `xl_rmid`, in which 0 is the XLOG resource manager. Byte 16 is `xl_info`, and bytes 8 to 15 are
-        // `xl_prev`.
-        let is_switch = header[17] == 0 && header[16] & 0xF0 == XLOG_SWITCH;
         Ok(match start {
-            Some(start) if crc == u32::from_ne_bytes(field(&header, CRC_OFFSET)) => Record::Valid {
-                start,
-                // The next record starts at a multiple of 8 bytes, or in the next segment after a switch.
-                end: at.next_multiple_of(if is_switch { segment_size } else { 8 }),
-                previous: u64::from_ne_bytes(field(&header, 8)),
-                crc,
-            },
-            _ => Record::Invalid,
+            Some(start) => self.verify_record(start..at, &header, crc),
+            None => Record::Invalid,
         })
+    }
+
+    /// Checks the record at `position` against the checksum in its `header`. `data_crc` covers the data after the header.
+    fn verify_record(&self, position: Range<u64>, header: &[u8], data_crc: u32) -> Record {
+        let crc = crc32c::crc32c_append(data_crc, &header[..CRC_OFFSET]);
+        if crc != u32::from_ne_bytes(field(header, CRC_OFFSET)) {
+            return Record::Invalid;
+        }
+        let is_switch =
+            header[RESOURCE_MANAGER_OFFSET] == RM_XLOG_ID && header[INFO_OFFSET] & 0xF0 == XLOG_SWITCH;
+        // The next record starts at a multiple of 8 bytes, or in the next segment after a switch.
+        let alignment = if is_switch { self.control.segment_size } else { 8 };
+        Record::Valid {
+            start: position.start,
+            end: position.end.next_multiple_of(alignment),
+            previous: u64::from_ne_bytes(field(header, PREVIOUS_OFFSET)),
+            crc,
+        }
     }
 
     /// Loads the page at `address` for a record of `timeline`; false if no file has it. The first segment of a later
@@ -246,8 +265,8 @@ impl Reader<'_> {
                 Err(error) => return Err(PgError::file("read", &path)(error)),
             }
             self.segment = Some((path, file));
-            // Byte 8 of a page header starts the page's address. A recycled segment has those of its earlier use.
-            if u64::from_ne_bytes(field(&self.page, 8)) == address {
+            // A recycled segment has the page addresses of its earlier use.
+            if u64::from_ne_bytes(field(&self.page, PAGE_ADDRESS_OFFSET)) == address {
                 self.loaded = Some((address, timeline));
                 return Ok(true);
             }

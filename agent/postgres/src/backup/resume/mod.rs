@@ -43,6 +43,8 @@ const MIN_RESUME_BYTES: u64 = 8 << 20;
 /// An old data directory is reused only if it has at least this size. The threshold is higher than `MIN_RESUME_BYTES`,
 /// because every chunk must still be written.
 const MIN_REUSE_BYTES: u64 = 64 << 20;
+/// How often a chunk with a damaged page is read, because a read that overlaps a write can return a torn page.
+const READ_ATTEMPTS: usize = 5;
 /// How often the source is checked for completed WAL segments.
 const WAL_POLL: Duration = Duration::from_millis(500);
 
@@ -51,13 +53,18 @@ const CONTROL_FILE: &str = "global/pg_control";
 /// The prefix of a Unix-domain socket and its lock file. A listing through SQL does not show that a file is a socket.
 const SOCKET_PREFIX: &str = ".s.PGSQL.";
 
-/// Resuming an interrupted copy.
 /// Returns whether the directories of an old copy's databases have enough data.
 pub(crate) fn is_worth_reusing(directories: &[PathBuf]) -> bool {
-    let sizes = directories
+    allocated_bytes(directories) >= MIN_REUSE_BYTES
+}
+
+/// Adds up the sizes of those `directories` that can be measured.
+fn allocated_bytes(directories: &[PathBuf]) -> u64 {
+    directories
         .iter()
-        .filter_map(|path| Some(Usage::of(path).ok()?.allocated));
-    sizes.sum::<u64>() >= MIN_REUSE_BYTES
+        .filter_map(|path| Usage::of(path).ok())
+        .map(|usage| usage.allocated)
+        .sum()
 }
 
 impl DataCopy<'_> {
@@ -78,11 +85,7 @@ impl DataCopy<'_> {
                         .stage_tablespace(Path::new(location), StagedFiles::Keep)?,
                 );
             }
-            let bytes: u64 = directories
-                .iter()
-                .filter_map(|path| Some(Usage::of(path).ok()?.allocated))
-                .sum();
-            Ok((bytes >= MIN_RESUME_BYTES).then_some(dir))
+            Ok((allocated_bytes(&directories) >= MIN_RESUME_BYTES).then_some(dir))
         });
         // Errors are ignored here, because the full copy reports any problem with a tablespace.
         measured.await.ok().flatten()
@@ -127,7 +130,7 @@ impl DataCopy<'_> {
             local: LocalCopy::new(dir, old),
             // Skip verification if the previous copy found a damaged page. Even if this source is damaged too, a
             // damaged standby is better than none.
-            verifies: start.has_checksums && !self.copy_found_damage(),
+            verifies_checksums: start.has_checksums && !self.copy_found_damage(),
             fetched: AtomicU64::new(0),
         };
         // `mirror` removes from a local directory whatever is not in the given list, and creates the listed
@@ -162,14 +165,36 @@ impl DataCopy<'_> {
     }
 }
 
+/// One chunk to compare with the source.
+#[derive(Clone, Copy)]
+struct ChunkRequest {
+    /// The position of the chunk's file in the list of files.
+    file_index: usize,
+    offset: u64,
+    is_last_of_file: bool,
+}
+
+/// Returns a request for each chunk of a file that was listed with `size` bytes.
+///
+/// A file whose listed size is a multiple of `CHUNK` gets an extra, empty chunk. The last request thus always reaches
+/// past the listed size, and finds the real end of a file that was replaced meanwhile.
+fn chunk_requests(file_index: usize, size: u64) -> impl Iterator<Item = ChunkRequest> {
+    let last = size / CHUNK;
+    (0..=last).map(move |number| ChunkRequest {
+        file_index,
+        offset: number * CHUNK,
+        is_last_of_file: number == last,
+    })
+}
+
 /// One attempt to bring the local copy up to date with the source.
 struct Transfer {
     /// The SQL session on the server that is being copied.
     source: Source,
     /// The directory that is being written, and the old data directory, if any, from which chunks may be taken.
     local: LocalCopy,
-    /// Pages with an LSN before this one must have a valid checksum. `None` disables verification.
-    verifies: bool,
+    /// Whether the pages of relation files must have valid checksums.
+    verifies_checksums: bool,
     /// The number of bytes that were transferred because they differed, including WAL.
     fetched: AtomicU64,
 }
@@ -238,8 +263,7 @@ impl Transfer {
         let local = self.local.read(path, offset).await?;
         let digest = local.as_ref().map(|local| local.digest.clone());
         let mut damaged_block_number = 0;
-        // A read that overlaps a write can return a torn page.
-        for _ in 0..5 {
+        for _ in 0..READ_ATTEMPTS {
             // The source sends the content only if it differs from `digest`. Whichever content will be kept is
             // verified.
             let Some(mut chunk) = self.source.read(path, offset, digest.clone()).await? else {
@@ -268,9 +292,12 @@ impl Transfer {
 
     /// Returns the number of the first block in the chunk with an invalid checksum. Only relation files are verified.
     fn damaged_block(&self, path: &str, offset: u64, content: &[u8]) -> Option<u32> {
+        if !self.verifies_checksums {
+            return None;
+        }
         // Block numbers are relative to this file. A checksum depends on the block's number within the whole relation,
         // so the number of the file's first page is added.
-        let first_block_of_file = first_page(path).filter(|_| self.verifies)?;
+        let first_block_of_file = first_page(path)?;
         let blocks = u32::try_from(offset / PAGE_SIZE as u64).ok()?..;
         let mut pages = blocks.zip(content.chunks_exact(PAGE_SIZE));
         let damaged = pages.find(|(block, page)| {
@@ -281,36 +308,37 @@ impl Transfer {
 
     /// Makes the local files equal to the source's. Returns false if one of them has vanished.
     async fn sync_files(&self, files: &[Entry], progress: impl Fn(u64)) -> Result<bool, PgError> {
-        // Request every chunk as (file index, offset, whether it is the last). A file whose listed size is a multiple
-        // of `CHUNK` gets an extra, empty chunk. The last request thus always reaches past the listed size, and finds
-        // the real end of a file that was replaced meanwhile.
-        let chunks = (0..files.len()).flat_map(|index| {
-            let last = files[index].size / CHUNK;
-            (0..=last).map(move |number| (index, number * CHUNK, number == last))
-        });
-        let compare = |(index, offset, is_last): (usize, u64, bool)| async move {
-            let chunk = self.compare_chunk(&files[index].path, offset).await?;
-            Ok::<_, PgError>((index, offset, is_last, chunk))
+        let requests = (0..files.len()).flat_map(|index| chunk_requests(index, files[index].size));
+        let compare = |request: ChunkRequest| async move {
+            let chunk = self
+                .compare_chunk(&files[request.file_index].path, request.offset)
+                .await?;
+            Ok::<_, PgError>((request, chunk))
         };
-        let mut answers = stream::iter(chunks).map(compare).buffered(IN_FLIGHT);
-        // `ended_file` is the index of the file whose end has been found, so that its remaining chunks are skipped.
-        let (mut ended_file, mut all_exist, mut bytes_done) = (None, true, 0);
+        let mut answers = stream::iter(requests).map(compare).buffered(IN_FLIGHT);
+        // The index of the file whose end has been found, so that its remaining chunks are skipped.
+        let mut ended_file = None;
+        let mut all_exist = true;
+        let mut bytes_done = 0;
         while let Some(answer) = answers.next().await {
-            let (index, offset, is_last, chunk) = answer?;
-            if ended_file == Some(index) {
+            let (request, chunk) = answer?;
+            if ended_file == Some(request.file_index) {
                 continue;
             }
-            let path = files[index].path.clone();
+            let path = files[request.file_index].path.clone();
             // Without a chunk, the file has vanished from the source, so it is removed here too.
             let Some(Chunk { length, content }) = chunk else {
-                (ended_file, all_exist) = (Some(index), false);
+                ended_file = Some(request.file_index);
+                all_exist = false;
                 self.local.remove(path).await?;
                 continue;
             };
-            // The last or a short chunk gives the file's length.
-            let file_length = (is_last || length < CHUNK).then_some(offset + length);
-            ended_file = file_length.map(|_| index);
-            self.local.update(path, offset, content, file_length).await?;
+            let ends_file = request.is_last_of_file || length < CHUNK;
+            ended_file = ends_file.then_some(request.file_index);
+            let file_length = ends_file.then_some(request.offset + length);
+            self.local
+                .update(path, request.offset, content, file_length)
+                .await?;
             bytes_done += length;
             progress(bytes_done);
         }
@@ -328,8 +356,7 @@ impl Transfer {
         loop {
             let position = self.source.position().await?;
             while next_segment.0 + start.segment_size <= position.lsn.0 {
-                // The source is past the end of this segment, so it is complete (`true`).
-                self.copy_segment(start, *next_segment, true).await?;
+                self.copy_segment(start, *next_segment, position.lsn).await?;
                 next_segment.0 += start.segment_size;
                 retention.release_before(*next_segment).await;
             }
@@ -338,8 +365,8 @@ impl Transfer {
     }
 
     /// Copies the segment that begins at `lsn`, on every timeline from the checkpoint's onward that has it. If
-    /// `is_complete`, the source has finished writing it, and it is marked as archived.
-    async fn copy_segment(&self, start: &Checkpoint, lsn: Lsn, is_complete: bool) -> Result<(), PgError> {
+    /// the source's WAL, which ends at `wal_end`, covers the whole segment, it is marked as archived.
+    async fn copy_segment(&self, start: &Checkpoint, lsn: Lsn, wal_end: Lsn) -> Result<(), PgError> {
         let name = segment_name(start.timeline, lsn, start.segment_size);
         let mut files = self.source.segments_like(&name).await?;
         files.retain(|file| {
@@ -352,8 +379,11 @@ impl Transfer {
                 format!("the source has already removed WAL segment {name}"),
             ));
         }
-        for file in files.iter().filter(|_| is_complete) {
-            self.local.mark_archived(file.name().to_owned()).await?;
+        let is_complete = lsn.0 + start.segment_size <= wal_end.0;
+        if is_complete {
+            for file in &files {
+                self.local.mark_archived(file.name().to_owned()).await?;
+            }
         }
         Ok(())
     }
@@ -365,10 +395,8 @@ impl Transfer {
         // This fails if full-page writes were turned off meanwhile.
         self.source.checkpoint().await?;
         while next_segment < end.lsn {
-            let following = Lsn(next_segment.0 + start.segment_size);
-            self.copy_segment(start, next_segment, following <= end.lsn)
-                .await?;
-            next_segment = following;
+            self.copy_segment(start, next_segment, end.lsn).await?;
+            next_segment.0 += start.segment_size;
         }
         // Every timeline except the first has a history file.
         if end.timeline > TimelineId(1) {

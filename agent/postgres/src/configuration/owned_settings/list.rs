@@ -264,66 +264,78 @@ impl SettingList<'_> {
         }
     }
 
+    /// The commands that archive and restore WAL. `wal_commands` is set if the agent archives WAL itself.
     pub fn add_archiving(&mut self) {
-        // `wal_commands` is set if the agent archives WAL itself. Its `push` command archives one file.
+        // The operator's own command, from `pgctl.archive_command`.
         let kept_command = self
             .user_settings
             .get(KEPT_ARCHIVE_COMMAND)
-            .filter(|it| !it.trim().is_empty());
-        if let Some(command) = kept_command.filter(|_| self.config.wal_commands.is_none()) {
+            .map(String::as_str)
+            .filter(|command| !command.trim().is_empty());
+        match &self.config.wal_commands {
+            Some(commands) => {
+                self.add_agent_archiving(&commands.push, kept_command);
+                self.add_agent_restore_command(&commands.recover, &commands.follow);
+            }
+            None => self.add_operator_archiving(kept_command),
+        }
+    }
+
+    /// `push` is pgctl's command that archives one file.
+    fn add_agent_archiving(&mut self, push: &str, kept_command: Option<&str>) {
+        self.manage(
+            "archive_mode",
+            "always",
+            "a standby archives the WAL that a failed primary had not archived yet",
+        );
+        let command = match kept_command {
+            Some(kept) => format!("{push} --also {}", pg_quote::wal_command_word(kept)),
+            None => push.to_owned(),
+        };
+        self.manage("archive_command", command, REASON_ARCHIVE);
+        if self.major >= 15 {
+            self.manage("archive_library", String::new(), REASON_ARCHIVE);
+        }
+        if self.user_value("archive_timeout").is_none() {
             self.manage(
-                "archive_command",
-                command.clone(),
-                "pgctl.archive_command sets it",
+                "archive_timeout",
+                "60s",
+                "committed transactions must be archived within a bounded time",
             );
         }
-        if let Some(commands) = &self.config.wal_commands {
-            self.manage(
-                "archive_mode",
-                "always",
-                "a standby archives the WAL that a failed primary had not archived yet",
-            );
-            let also = kept_command.map(|it| format!(" --also {}", pg_quote::wal_command_word(it)));
-            self.manage(
-                "archive_command",
-                commands.push.clone() + &also.unwrap_or_default(),
-                REASON_ARCHIVE,
-            );
-            if self.major >= 15 {
-                self.manage("archive_library", String::new(), REASON_ARCHIVE);
-            }
-            if self.user_value("archive_timeout").is_none() {
-                self.manage(
-                    "archive_timeout",
-                    "60s",
-                    "committed transactions must be archived within a bounded time",
-                );
-            }
-            if self.major >= RESTORE_COMMAND_RELOAD_VERSION || self.conf.recovery.is_some() {
-                // A server without an upstream must read only its local WAL. A standby is in that state during a
-                // failover: its WAL position is being compared with those of the other nodes, it has committed to no
-                // longer follow the old primary, or it is about to be promoted. The archive must neither advance it nor
-                // delay it.
-                //
-                // A server that is being restored from a backup (`conf.recovery`) uses the `recover` command, which
-                // waits for the file. A standby with an upstream uses `follow`, which returns immediately.
-                self.manage(
-                    "restore_command",
-                    match (&self.conf.recovery, &self.conf.upstream) {
-                        (Some(_), _) => commands.recover.clone(),
-                        (None, Some(_)) => commands.follow.clone(),
-                        (None, None) => String::new(),
-                    },
-                    "a standby must fetch WAL that the primary has removed, and a server without an \
-                     upstream must not",
-                );
-            }
-        } else if self.major >= RESTORE_COMMAND_RELOAD_VERSION
-            && self.conf.upstream.is_none()
-            && self.conf.recovery.is_none()
-        {
-            // The operator's command is only for standbys with an upstream. A promotion must not wait for a hung
-            // archive.
+    }
+
+    /// A server that is being restored from a backup uses pgctl's `recover` command, which waits for the file. A standby
+    /// with an upstream uses `follow`, which returns immediately.
+    fn add_agent_restore_command(&mut self, recover: &str, follow: &str) {
+        let command = if self.conf.recovery.is_some() {
+            recover
+        } else if self.major < RESTORE_COMMAND_RELOAD_VERSION {
+            return;
+        } else if self.conf.upstream.is_some() {
+            follow
+        } else {
+            // A server without an upstream must read only its local WAL. A standby is in that state during a failover:
+            // its WAL position is being compared with those of the other nodes, it has committed to no longer follow
+            // the old primary, or it is about to be promoted. The archive must neither advance it nor delay it.
+            ""
+        };
+        self.manage(
+            "restore_command",
+            command,
+            "a standby must fetch WAL that the primary has removed, and a server without an \
+             upstream must not",
+        );
+    }
+
+    fn add_operator_archiving(&mut self, kept_command: Option<&str>) {
+        if let Some(command) = kept_command {
+            self.manage("archive_command", command, "pgctl.archive_command sets it");
+        }
+        // The operator's `restore_command` is only for standbys with an upstream. A promotion must not wait for a hung
+        // archive.
+        let reads_only_local_wal = self.conf.upstream.is_none() && self.conf.recovery.is_none();
+        if reads_only_local_wal && self.major >= RESTORE_COMMAND_RELOAD_VERSION {
             self.manage("restore_command", String::new(), REASON_NO_UPSTREAM);
         }
     }

@@ -1,8 +1,11 @@
 //! Keeps copies of the primary's logical slots on standbys, so that consumers keep their position after a failover.
 //!
+//! A standby periodically runs a *comparison*: it lists its own slots and the primary's (the *originals*), plans the
+//! changes in `plan`, and executes them. How a copy is made depends on the version: see [`Method`]. `settings` derives
+//! the server settings that the copies need.
+//!
 //! A standby has a slot only when PostgreSQL there can decode from the consumer's position, with the same attributes.
-//! How a copy is made depends on the version: see [`Method`]. The argument is in "Logical consumers" in
-//! `docs/safety.md`.
+//! The argument is in "Logical consumers" in `docs/safety.md`.
 
 mod catalog_horizon;
 mod failover_option;
@@ -12,10 +15,12 @@ mod native;
 mod ownership;
 mod plan;
 mod promotion;
+mod settings;
 mod sql_copy;
 mod state_file;
 
 pub(crate) use ownership::{consumer_slots, is_copy, mark_as_copy};
+pub(crate) use settings::SlotSettings;
 pub(crate) use state_file::{is_unusable_table_slot, remove_damaged_own_slots, restart_lsn, slot_names};
 
 use crate::configuration::conf_text::sql_literal;
@@ -46,12 +51,12 @@ pub(crate) struct LogicalSlotCopies(Mutex<CopyState>);
 struct CopyState {
     /// Counts the calls of `reset`, after which a comparison that is still running must start nothing.
     resets: u64,
-    /// When the last comparison began, and for which postmaster.
-    last_sync: Option<(Option<i32>, Instant)>,
+    last_comparison: Option<ComparisonStart>,
     /// Whether that comparison found a change, or a standby that did not follow the primary yet.
     is_changing: bool,
     /// The postmaster whose slots were last compared with the primary's.
     compared_postmaster: Option<i32>,
+    /// The primary's slots that have no usable copy, each with the reason.
     missing: BTreeMap<String, SlotObstacle>,
     /// When a primary was last seen to have each slot.
     last_seen: BTreeMap<String, Instant>,
@@ -67,9 +72,19 @@ struct CopyState {
     with_obsolete_copies: Option<i32>,
     /// The settings that were last written to the configuration.
     written: Option<SlotSettings>,
+    /// The state of [`Method::Native`].
     horizon: Option<native::Horizon>,
+    /// The state of [`Method::Sql`]: the tasks that are creating copies.
     creations: tokio::task::JoinSet<Result<(), PgError>>,
+    /// The state of [`Method::Files`].
     files: file_copy::FileCopies,
+}
+
+/// When a comparison began, and for which postmaster.
+#[derive(Clone, Copy)]
+struct ComparisonStart {
+    postmaster: Option<i32>,
+    at: Instant,
 }
 
 /// One comparison of a standby's slots with the primary's.
@@ -108,10 +123,11 @@ impl CopyState {
         let missing = self.files.explain(plan.missing.clone());
         self.is_changing = self.missing != missing;
         self.missing = missing;
-        self.is_copying = (!plan.create.is_empty() && standby.method != Method::Files)
-            || local
-                .iter()
-                .any(|slot| slot.origin == Origin::Incomplete || (slot.synced && standby.can_decode));
+        // Copies of files are made at a server start, not while it runs.
+        let creates_copies = !plan.create.is_empty() && standby.method != Method::Files;
+        let is_in_progress =
+            |slot: &LogicalSlot| slot.origin == Origin::Incomplete || (slot.synced && standby.can_decode);
+        self.is_copying = creates_copies || local.iter().any(is_in_progress);
         self.is_excluded = standby.exclusion.is_some();
         self.with_obsolete_copies = comparison.postmaster.filter(|_| comparison.has_obsolete_copies);
     }
@@ -125,15 +141,6 @@ pub enum Cascading {
     Sometimes,
     /// It counts as cascading while its source is down too, because removing the copies again would cost a restart.
     Normally,
-}
-
-/// The server settings that the slots need.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SlotSettings {
-    /// `hot_standby_feedback`, so that the primary keeps the catalog rows that decoding requires.
-    pub feedback: bool,
-    /// `sync_replication_slots`; `None` leaves it to the operator.
-    pub synchronize: Option<bool>,
 }
 
 impl LogicalSlotCopies {
@@ -179,69 +186,20 @@ impl LogicalSlots<'_> {
         self.instance.slot_copies().0.lock()
     }
 
-    /// Returns the settings that the slots need under `conf`.
-    pub(crate) fn settings(self, conf: &ServerConf) -> SlotSettings {
-        let on_disk = ownership::on_disk(&self.config.data_dir, self.method());
-        let postmaster = self.instance.process().pid();
-        let state = self.state();
-        let has_copies = state.is_copying || on_disk.iter().any(|slot| slot.origin != Origin::Own);
-        let feedback = on_disk.iter().any(|slot| slot.origin == Origin::Own)
-            || (has_copies && !state.is_excluded && !is_delayed(conf));
-        let follows_primary = conf.slot.is_some()
-            && !conf.standby_cluster
-            && conf.upstream.as_ref().is_some_and(|upstream| !upstream.outside);
-        let is_needed = state.is_copying || on_disk.iter().any(|slot| slot.synced);
-        // A former primary's slots stop the worker for 10 s. The first comparison drops them.
-        let is_compared = state
-            .compared_postmaster
-            .is_some_and(|pid| Some(pid) == postmaster);
-        let is_blocked =
-            follows_primary && !is_compared && on_disk.iter().any(|slot| slot.failover && !slot.synced);
-        let synchronize = match self.method() {
-            Method::Native if is_delayed(conf) || is_blocked => Some(false),
-            Method::Native => (is_needed && follows_primary && !state.is_excluded).then_some(true),
-            Method::Sql | Method::Files => None,
-        };
-        SlotSettings {
-            feedback,
-            synchronize,
-        }
-    }
-
-    /// Records that the configuration for `conf` is about to be written.
-    pub(crate) fn record_written_settings(self, conf: &ServerConf) {
-        let settings = self.settings(conf);
-        self.state().written = Some(settings);
-    }
-
-    /// Returns whether the slots of a standby need other settings than those that were written last.
-    ///
-    /// # Errors
-    /// Fails if the data directory does not respond.
-    pub async fn need_other_settings(self) -> Result<bool, PgError> {
-        let wanted = self.instance.run_blocking(|instance| {
-            let conf = instance
-                .conf_state()
-                .last_conf()
-                .filter(|conf| conf.upstream.is_some());
-            Ok(conf.map(|conf| instance.logical_slots().settings(&conf)))
-        });
-        Ok(wanted
-            .await?
-            .is_some_and(|wanted| self.state().written != Some(wanted)))
-    }
-
     /// Returns whether [`Self::synchronize`] should run again.
     #[must_use]
     pub fn is_comparison_due(self) -> bool {
         let (postmaster, state) = (self.instance.process().pid(), self.state());
-        let interval = match state.is_changing {
-            true => SHORT_INTERVAL,
-            false => SYNC_INTERVAL / if state.last_seen.is_empty() { 1 } else { 2 },
+        let interval = if state.is_changing {
+            SHORT_INTERVAL
+        } else if state.last_seen.is_empty() {
+            SYNC_INTERVAL
+        } else {
+            SYNC_INTERVAL / 2
         };
         state
-            .last_sync
-            .is_none_or(|(pid, at)| pid != postmaster || at.elapsed() >= interval)
+            .last_comparison
+            .is_none_or(|last| last.postmaster != postmaster || last.at.elapsed() >= interval)
     }
 
     /// On a standby of `primary`, makes, advances and drops the copies of its logical slots. The copies of `recorded`
@@ -257,31 +215,21 @@ impl LogicalSlots<'_> {
         recorded: &BTreeSet<String>,
     ) -> Result<(), PgError> {
         let (postmaster, resets) = (self.instance.process().pid(), self.state().resets);
-        self.state().last_sync = Some((postmaster, Instant::now()));
+        self.state().last_comparison = Some(ComparisonStart {
+            postmaster,
+            at: Instant::now(),
+        });
         self.state().is_changing = true;
-        let Some(upstream) = self
-            .instance
-            .conf_state()
-            .last_conf()
-            .and_then(|conf| conf.upstream)
-        else {
+        let Some(is_cascading) = self.counts_as_cascading(primary, cascading) else {
             return Ok(());
         };
-        let is_cascading = (&upstream.host, upstream.port) != (&primary.host, primary.port);
-        if is_cascading && cascading == Cascading::Never {
-            // The standby has yet to follow this primary.
-            return Ok(());
-        }
         self.state().is_changing = false;
         let session = self
             .instance
             .sessions()
             .slot_session(postmaster, SQL_TIMEOUT)
             .await?;
-        let Some(standby) = self
-            .describe_standby(&session, is_cascading || cascading == Cascading::Normally)
-            .await?
-        else {
+        let Some(standby) = self.describe_standby(&session, is_cascading).await? else {
             self.state().compared_postmaster = postmaster;
             return Ok(());
         };
@@ -307,6 +255,18 @@ impl LogicalSlots<'_> {
             state.record(&comparison, timeline);
         }
         self.execute_plan(comparison, &session, &source, primary).await
+    }
+
+    /// Returns whether this standby counts as streaming from another standby. `None` if it has yet to follow `primary`.
+    fn counts_as_cascading(self, primary: &Upstream, cascading: Cascading) -> Option<bool> {
+        let upstream = self.instance.conf_state().last_conf()?.upstream?;
+        let streams_from_primary = upstream.host == primary.host && upstream.port == primary.port;
+        match cascading {
+            Cascading::Never if !streams_from_primary => None,
+            Cascading::Never => Some(false),
+            Cascading::Sometimes => Some(!streams_from_primary),
+            Cascading::Normally => Some(true),
+        }
     }
 
     /// Changes the copies as `comparison` has planned. `session` is local, and `source` is connected to `primary`.
@@ -338,15 +298,7 @@ impl LogicalSlots<'_> {
                 result = result.and(self.advance_original(primary, copy).await);
             }
         }
-        for (name, why) in &plan.remove {
-            tracing::info!(
-                slot = name,
-                why,
-                "dropping the copy of a logical replication slot"
-            );
-            let drop = format!("SELECT pg_drop_replication_slot({})", sql_literal(name));
-            session.execute(ACTION, &drop, SQL_TIMEOUT).await?;
-        }
+        drop_copies(session, &plan).await?;
         result = result.and(match standby.method {
             Method::Native => {
                 if plan.wakes_worker {
@@ -392,6 +344,19 @@ impl LogicalSlots<'_> {
     }
 }
 
+async fn drop_copies(session: &Session, plan: &SlotSyncPlan) -> Result<(), PgError> {
+    for (name, why) in &plan.remove {
+        tracing::info!(
+            slot = name,
+            why,
+            "dropping the copy of a logical replication slot"
+        );
+        let drop = format!("SELECT pg_drop_replication_slot({})", sql_literal(name));
+        session.execute(ACTION, &drop, SQL_TIMEOUT).await?;
+    }
+    Ok(())
+}
+
 /// Returns whether a cascading `standby` has synchronized copies that a restart would remove for good.
 ///
 /// Where the operator has turned the synchronization on, the copies would return after each restart. A delayed standby
@@ -411,7 +376,7 @@ async fn has_obsolete_copies(
     Ok(!is_synchronizing)
 }
 
-/// A delay of 1 ms only overrides the operator's.
+/// Returns whether this is a delayed standby. A delay of 1 ms only overrides the operator's.
 fn is_delayed(conf: &ServerConf) -> bool {
     conf.apply_delay_ms > 1
 }

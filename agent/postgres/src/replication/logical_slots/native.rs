@@ -1,15 +1,17 @@
-//! Supports PostgreSQL's own synchronization of slots, from version 17 on.
+//! Supports PostgreSQL's own synchronization of logical slots to standbys, from version 17 on.
 //!
 //! PostgreSQL persists a copy once the standby has the WAL, the catalog rows and a consistent snapshot. Of the first two,
 //! it knows only what a local slot retains. It would therefore wait for the consumer even if the slot is a second old.
-//! But the original has retained its rows on the primary, and thus on every standby. So until the copy exists, the agent
-//! holds a temporary slot with the original's `catalog_xmin` and, if the standby has that WAL, its `restart_lsn`.
+//! But the *original*, the primary's slot, has retained its rows on the primary, and thus on every standby.
+//!
+//! So until the copy exists, the agent holds a *horizon*: a temporary slot on the standby with the original's
+//! `catalog_xmin` and, if the standby has that WAL, its `restart_lsn`.
 
 use super::plan::LogicalSlot;
 use super::{ACTION, ADVANCE_TIMEOUT, SQL_TIMEOUT, catalog_horizon};
 use crate::configuration::conf_text::sql_literal;
 use crate::configuration::owned_settings::SLOT_SYNC_DATABASE;
-use crate::replication::walsender::Walsender;
+use crate::replication::walsender::{WalSenderError, Walsender};
 use crate::sql::session::Session;
 use crate::{LogicalSlots, PgError};
 use agent_core::view::Upstream;
@@ -23,9 +25,28 @@ pub(super) const HORIZON_PREFIX: &str = "pgctl_horizon_";
 pub(super) struct Horizon {
     name: String,
     slots: Vec<String>,
-    /// Its `catalog_xmin` and `restart_lsn`.
-    position: Option<(u64, Option<Lsn>)>,
+    /// `None` until it is first set.
+    retained: Option<Retention>,
     connection: Walsender,
+}
+
+/// What a [`Horizon`] retains.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Retention {
+    catalog_xmin: u64,
+    restart_lsn: Option<Lsn>,
+}
+
+impl Horizon {
+    /// Makes the slot retain `wanted`, unless it does already.
+    async fn retain(&mut self, wanted: Retention) -> Result<(), WalSenderError> {
+        if self.retained.replace(wanted) == Some(wanted) {
+            return Ok(());
+        }
+        self.connection
+            .retain(&self.name, wanted.catalog_xmin, wanted.restart_lsn)
+            .await
+    }
 }
 
 impl LogicalSlots<'_> {
@@ -41,63 +62,30 @@ impl LogicalSlots<'_> {
             let mut state = self.state();
             (state.horizon.take(), state.resets)
         };
-        // Every slot can use the horizon, directly or through the copy of another.
-        let oldest = originals
-            .iter()
-            .filter(|slot| !slot.lost)
-            .map(|slot| slot.restart_lsn)
-            .min();
-        let Some(oldest) = oldest.filter(|_| !waiting.is_empty()) else {
-            return Ok(());
-        };
-        if catalog_horizon::was_rewritten_since(primary, oldest).await? {
+        let slots: Vec<String> = waiting.iter().map(|slot| slot.name.clone()).collect();
+        if waiting.is_empty() || !is_horizon_safe(primary, originals).await? {
             return Ok(());
         }
-        let slots: Vec<String> = waiting.iter().map(|slot| slot.name.clone()).collect();
         let Some(catalog_xmin) = catalog_horizon::oldest(primary, &slots, Vec::new()).await? else {
             return Ok(());
         };
-        let starts: Vec<Lsn> = waiting.iter().map(|slot| slot.restart_lsn).collect();
-        let restart_lsn = self.instance.run_blocking(move |instance| {
-            let redo = instance.data_directory().existing_control()?.file.redo;
-            let has_wal = |start: &Lsn| instance.logical_slots().has_wal(*start, redo).unwrap_or(false);
-            Ok(starts
-                .into_iter()
-                .filter(|start| *start < redo)
-                .filter(has_wal)
-                .min())
-        });
-        let position = (catalog_xmin, restart_lsn.await?);
-        let current = current.filter(|it| slots.iter().all(|name| it.slots.contains(name)));
-        let is_new = current.is_none();
-        let update = async {
-            let mut horizon = match current {
-                Some(current) => current,
-                None => {
-                    let name = format!("{HORIZON_PREFIX}{:08x}", rand::random::<u32>());
-                    let mut connection = self.instance.slots().local_walsender().await?;
-                    connection
-                        .row(&format!("CREATE_REPLICATION_SLOT {name} TEMPORARY PHYSICAL"))
-                        .await?;
-                    Horizon {
-                        name,
-                        slots,
-                        position: None,
-                        connection,
-                    }
-                }
-            };
-            if horizon.position.replace(position) != Some(position) {
-                horizon
-                    .connection
-                    .retain(&horizon.name, position.0, position.1)
-                    .await?;
-            }
-            Ok(horizon)
+        let restart_lsn = self.oldest_available_start(waiting).await?;
+
+        let reusable = current.filter(|horizon| slots.iter().all(|name| horizon.slots.contains(name)));
+        let is_new = reusable.is_none();
+        let failed = |error: WalSenderError| catalog_horizon::failure(HORIZON_PREFIX, &error);
+        let mut horizon = match reusable {
+            Some(horizon) => horizon,
+            None => self.create_horizon(slots).await.map_err(failed)?,
         };
-        let horizon = update
+        horizon
+            .retain(Retention {
+                catalog_xmin,
+                restart_lsn,
+            })
             .await
-            .map_err(|error| catalog_horizon::failure(HORIZON_PREFIX, &error))?;
+            .map_err(failed)?;
+
         // The server ignores a transaction ID that it has not replayed yet. Temporary copies from before have a later
         // horizon, and end only with the worker, which the server restarts.
         let sql = format!(
@@ -108,8 +96,39 @@ impl LogicalSlots<'_> {
         );
         let is_set = !session.rows(ACTION, &sql, SQL_TIMEOUT).await?.is_empty();
         let mut state = self.state();
-        state.horizon = Some(horizon).filter(|_| is_set && state.resets == resets);
+        let is_still_wanted = state.resets == resets;
+        state.horizon = (is_set && is_still_wanted).then_some(horizon);
         Ok(())
+    }
+
+    /// Returns the oldest `restart_lsn` of `slots` before the standby's redo position, for which it still has the WAL.
+    async fn oldest_available_start(self, slots: &[LogicalSlot]) -> Result<Option<Lsn>, PgError> {
+        let starts: Vec<Lsn> = slots.iter().map(|slot| slot.restart_lsn).collect();
+        let oldest = self.instance.run_blocking(move |instance| {
+            let redo = instance.data_directory().existing_control()?.file.redo;
+            let has_wal = |start: &Lsn| instance.logical_slots().has_wal(*start, redo).unwrap_or(false);
+            Ok(starts
+                .into_iter()
+                .filter(|start| *start < redo)
+                .filter(has_wal)
+                .min())
+        });
+        oldest.await
+    }
+
+    /// Creates a horizon for the primary's `slots`. It retains nothing yet.
+    async fn create_horizon(self, slots: Vec<String>) -> Result<Horizon, WalSenderError> {
+        let name = format!("{HORIZON_PREFIX}{:08x}", rand::random::<u32>());
+        let mut connection = self.instance.slots().local_walsender().await?;
+        connection
+            .row(&format!("CREATE_REPLICATION_SLOT {name} TEMPORARY PHYSICAL"))
+            .await?;
+        Ok(Horizon {
+            name,
+            slots,
+            retained: None,
+            connection,
+        })
     }
 
     /// Advances an idle slot of `primary` to its `copy`, whose position the consumer confirmed to an earlier primary.
@@ -146,5 +165,19 @@ impl LogicalSlots<'_> {
                 child.signal(signal);
             }
         }
+    }
+}
+
+/// Returns whether some of `originals` are valid, and no system catalog was rewritten since the oldest of those began.
+/// All of them count, because every slot can use the horizon, directly or through the copy of another.
+async fn is_horizon_safe(primary: &Session, originals: &[LogicalSlot]) -> Result<bool, PgError> {
+    let oldest = originals
+        .iter()
+        .filter(|slot| !slot.lost)
+        .map(|slot| slot.restart_lsn)
+        .min();
+    match oldest {
+        Some(oldest) => Ok(!catalog_horizon::was_rewritten_since(primary, oldest).await?),
+        None => Ok(false),
     }
 }

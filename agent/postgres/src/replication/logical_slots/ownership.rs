@@ -1,4 +1,5 @@
-//! Tells pgctl's copies of slots from those that a consumer has created on a standby.
+//! Distinguishes pgctl's copies of the primary's replication slots from the slots that a consumer has created on a
+//! standby. pgctl advances and drops only its copies.
 //!
 //! A copy has a marker in its slot's directory, which the server removes with the slot. A slot that is created by SQL
 //! cannot get that marker atomically, so its name is first written to `pgctl.slots`, the list of incomplete copies.
@@ -115,38 +116,36 @@ impl LogicalSlots<'_> {
     /// Prepares the slots of a stopped server for its start as a standby.
     pub(crate) fn prepare_slots(self, conf: &ServerConf, control: &ControlData) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
-        let remove = |dir: std::path::PathBuf| match dir.exists() {
-            true => os_account::remove_dir_all(&dir).map_err(PgError::file("remove", &dir)),
-            false => Ok(()),
-        };
-        // pgctl 0.4.0 downloaded WAL for slots.
-        remove(data_dir.join("pg_wal/pgctl_slot_wal"))?;
+        remove_downloaded_wal(data_dir)?;
         let slots = on_disk(data_dir, self.method());
+        let was_primary = is_primary(control);
         // A new standby has no copy without a marker, so its first comparison must not adopt a consumer's slot.
         let is_new = state_file::slot_names(data_dir).is_some_and(|names| names.is_empty())
             && incomplete(data_dir)?.is_none();
         // A primary's slots become copies of its successor's.
-        if is_new || (is_primary(control) && !slots.is_empty()) {
-            slots
-                .iter()
-                .try_for_each(|slot| mark_as_copy(data_dir, &slot.name))?;
+        if is_new || (was_primary && !slots.is_empty()) {
+            for slot in &slots {
+                mark_as_copy(data_dir, &slot.name)?;
+            }
             set_incomplete(data_dir, &BTreeSet::new())?;
         }
-        // A crashed primary may have commits that its successor lacks, and `pg_hba.conf` cannot reject the agent's roles.
-        if is_primary(control) && control.file.state != ControlState::ShutDown {
-            let mut held_back = slots
-                .iter()
-                .filter(|slot| slot.failover && has_consumer(&slot.name));
-            held_back.try_for_each(|slot| state_file::mark_as_synced(data_dir, &slot.name))?;
+        if !was_primary {
+            return self.remove_obsolete_synced_slots(conf, &slots);
         }
-        // SQL cannot drop PostgreSQL's own copies on a standby, and the worker that would does not always run.
-        let is_excluded = conf.upstream.is_some() && (super::is_delayed(conf) || self.state().is_excluded);
-        for name in state_file::synced_slots(data_dir)
-            .iter()
-            .filter(|_| !is_primary(control))
-        {
-            if is_excluded || !slots.iter().any(|slot| slot.name == *name) {
-                state_file::remove_slot(data_dir, name)?;
+        if control.file.state != ControlState::ShutDown {
+            block_consumers_after_crash(data_dir, &slots)?;
+        }
+        Ok(())
+    }
+
+    /// Removes PostgreSQL's own copies if this standby gets no more, and otherwise those that are not `usable`. SQL
+    /// cannot drop them on a standby, and the worker that would does not always run.
+    fn remove_obsolete_synced_slots(self, conf: &ServerConf, usable: &[StoredSlot]) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
+        let gets_no_copies = conf.upstream.is_some() && (super::is_delayed(conf) || self.state().is_excluded);
+        for name in state_file::synced_slots(data_dir) {
+            if gets_no_copies || !usable.iter().any(|slot| slot.name == name) {
+                state_file::remove_slot(data_dir, &name)?;
             }
         }
         Ok(())
@@ -187,16 +186,7 @@ impl LogicalSlots<'_> {
             let data_dir = instance.data_dir();
             let listed = incomplete(data_dir)?;
             if listed.is_none() {
-                let matches = |slot: &&LogicalSlot| {
-                    let mut same_name = originals.iter().filter(|original| original.name == slot.name);
-                    !slot.active
-                        && same_name.any(|it| (&it.database, &it.plugin) == (&slot.database, &slot.plugin))
-                };
-                slots
-                    .iter()
-                    .filter(matches)
-                    .try_for_each(|slot| mark_as_copy(data_dir, &slot.name))?;
-                set_incomplete(data_dir, &BTreeSet::new())?;
+                mark_existing_copies(data_dir, &slots, &originals)?;
             }
             let listed = listed.unwrap_or_default();
             for slot in &mut slots {
@@ -212,4 +202,41 @@ impl LogicalSlots<'_> {
         });
         classify.await
     }
+}
+
+/// Removes the WAL that pgctl 0.4.0 downloaded for slots.
+fn remove_downloaded_wal(data_dir: &Path) -> Result<(), PgError> {
+    let dir = data_dir.join("pg_wal/pgctl_slot_wal");
+    if dir.exists() {
+        os_account::remove_dir_all(&dir).map_err(PgError::file("remove", &dir))?;
+    }
+    Ok(())
+}
+
+/// Makes the failover slots of a crashed primary unusable until it is promoted again. It may have commits that its
+/// successor lacks, and `pg_hba.conf` cannot reject the agent's roles.
+fn block_consumers_after_crash(data_dir: &Path, slots: &[StoredSlot]) -> Result<(), PgError> {
+    for slot in slots {
+        if slot.failover && has_consumer(&slot.name) {
+            state_file::mark_as_synced(data_dir, &slot.name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Marks the idle `slots` that match one of the primary's `originals`, and records that every copy now has its marker.
+fn mark_existing_copies(
+    data_dir: &Path,
+    slots: &[LogicalSlot],
+    originals: &[LogicalSlot],
+) -> Result<(), PgError> {
+    for slot in slots.iter().filter(|slot| !slot.active) {
+        let has_original = originals.iter().any(|original| {
+            original.name == slot.name && original.database == slot.database && original.plugin == slot.plugin
+        });
+        if has_original {
+            mark_as_copy(data_dir, &slot.name)?;
+        }
+    }
+    set_incomplete(data_dir, &BTreeSet::new())
 }

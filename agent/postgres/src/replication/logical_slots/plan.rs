@@ -1,5 +1,6 @@
 //! Decides how a standby must update its copies of the primary's logical replication slots. The decision is a pure
-//! function of both servers' slots.
+//! function of both servers' slots. The primary's slot is called the *original*, and the *worker* is PostgreSQL's slot
+//! synchronization worker.
 
 use crate::replication::slots::{SLOT_PREFIX, UPGRADE_SLOT_PREFIX, UPGRADE_STREAM_SLOT_PREFIX};
 use agent_core::view::{SlotObstacle, is_table_sync_slot};
@@ -126,7 +127,8 @@ pub struct SlotSyncPlan {
     pub missing: BTreeMap<String, SlotObstacle>,
 }
 
-/// Compares the standby's slots, `local`, with the primary's. `recorded` are the slots whose drop was not recorded.
+/// Compares the standby's slots, `local`, with the primary's. The copies of `recorded` slots are kept even if
+/// the primary lacks the original, because the cluster has not recorded that it was dropped.
 pub fn plan(
     standby: &Standby,
     local: &[LogicalSlot],
@@ -137,22 +139,14 @@ pub fn plan(
     let mut kept = BTreeMap::new();
     for copy in local {
         let original = primary.iter().find(|slot| slot.name == copy.name);
-        // The worker drops its own copies.
-        plan.wakes_worker |= copy.synced
-            && original.is_none_or(|it| !it.decodes_like(copy) || copy.confirmed_lsn < it.confirmed_lsn);
-        let is_ahead = |slot: &LogicalSlot| {
-            slot.failover
-                && !slot.active
-                && needs_copy(slot)
-                && slot.decodes_like(copy)
-                && slot.confirmed_lsn < copy.confirmed_lsn
-        };
-        if copy.synced && !copy.lost && original.is_some_and(is_ahead) {
+        plan.wakes_worker |= needs_worker(copy, original);
+        if original.is_some_and(|original| is_ahead_of_idle_original(copy, original)) {
             plan.ahead.push(copy.clone());
         }
-        match reason_to_drop(standby, copy, original, recorded) {
-            Some(why) => plan.remove.push((copy.name.clone(), why)),
-            None => drop(kept.insert(&copy.name, copy)),
+        if let Some(why) = reason_to_drop(standby, copy, original, recorded) {
+            plan.remove.push((copy.name.clone(), why));
+        } else {
+            kept.insert(&copy.name, copy);
         }
     }
     let mut free_slots = standby.free_slots + plan.remove.len();
@@ -183,36 +177,59 @@ impl SlotSyncPlan {
         SlotObstacle::NotCopied
     }
 
-    /// Plans the update of an existing `copy` of `slot`, and returns why it is not usable.
-    fn update(&mut self, slot: &LogicalSlot, copy: &LogicalSlot) -> Option<SlotObstacle> {
-        match copy.origin {
-            Origin::Own => Some(SlotObstacle::NameIsTaken),
-            // PostgreSQL persists its copy once it has proved that it can decode, and replaces an invalidated one.
-            _ if copy.synced && (copy.temporary || copy.lost) => {
-                self.create.push(slot.clone());
-                Some(SlotObstacle::ConsumerIsBehind)
-            }
-            _ if copy.synced && !slot.failover => Some(SlotObstacle::LacksFailover),
-            Origin::Incomplete if copy.active || !slot.has_passed(copy) => {
-                Some(SlotObstacle::ConsumerIsBehind)
-            }
-            _ if !copy.decodes_like(slot) || (copy.synced && slot.may_owe_prepare()) => {
-                Some(SlotObstacle::Differs)
-            }
-            _ if copy.lost => Some(SlotObstacle::NotCopied),
-            origin => {
-                if origin == Origin::Incomplete {
-                    self.complete.push(slot.name.clone());
-                }
-                if !copy.synced && !copy.active && copy.confirmed_lsn < slot.confirmed_lsn {
-                    self.advance.push(slot.clone());
-                }
-                None
-            }
+    /// Plans the update of an existing `copy` of `original`, and returns why it is not usable.
+    fn update(&mut self, original: &LogicalSlot, copy: &LogicalSlot) -> Option<SlotObstacle> {
+        if copy.origin == Origin::Own {
+            return Some(SlotObstacle::NameIsTaken);
         }
+        // PostgreSQL persists its copy once it has proved that it can decode, and replaces an invalidated one.
+        if copy.synced && (copy.temporary || copy.lost) {
+            self.create.push(original.clone());
+            return Some(SlotObstacle::ConsumerIsBehind);
+        }
+        if let Some(obstacle) = why_unusable(copy, original) {
+            return Some(obstacle);
+        }
+        if copy.origin == Origin::Incomplete {
+            self.complete.push(original.name.clone());
+        }
+        let can_advance = !copy.synced && !copy.active;
+        if can_advance && copy.confirmed_lsn < original.confirmed_lsn {
+            self.advance.push(original.clone());
+        }
+        None
     }
 }
 
+/// Returns why the consumer of `original` could not continue with `copy`, if it could not.
+fn why_unusable(copy: &LogicalSlot, original: &LogicalSlot) -> Option<SlotObstacle> {
+    if copy.synced && !original.failover {
+        return Some(SlotObstacle::LacksFailover);
+    }
+    if copy.origin == Origin::Incomplete && (copy.active || !original.has_passed(copy)) {
+        return Some(SlotObstacle::ConsumerIsBehind);
+    }
+    if !copy.decodes_like(original) || (copy.synced && original.may_owe_prepare()) {
+        return Some(SlotObstacle::Differs);
+    }
+    copy.lost.then_some(SlotObstacle::NotCopied)
+}
+
+/// Returns whether the worker has to advance, replace or drop `copy`. It drops its own copies itself.
+fn needs_worker(copy: &LogicalSlot, original: Option<&LogicalSlot>) -> bool {
+    let differs =
+        |original: &LogicalSlot| !original.decodes_like(copy) || copy.confirmed_lsn < original.confirmed_lsn;
+    copy.synced && original.is_none_or(differs)
+}
+
+/// Returns whether PostgreSQL's `copy` is ahead of an `original` that the agent can advance.
+fn is_ahead_of_idle_original(copy: &LogicalSlot, original: &LogicalSlot) -> bool {
+    let is_valid_copy = copy.synced && !copy.lost && original.decodes_like(copy);
+    let can_advance_original = original.failover && !original.active && needs_copy(original);
+    is_valid_copy && can_advance_original && original.confirmed_lsn < copy.confirmed_lsn
+}
+
+/// Returns why the agent must drop `copy`, or `None` to keep it.
 fn reason_to_drop(
     standby: &Standby,
     copy: &LogicalSlot,

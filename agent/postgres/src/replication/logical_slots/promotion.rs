@@ -13,6 +13,7 @@ use nix::sys::signal::Signal;
 use pg_client::Rows;
 use pg_formats::Lsn;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 const ACTION: &str = "prepare the logical replication slots for a promotion";
@@ -31,8 +32,8 @@ impl LogicalSlots<'_> {
             .await
     }
 
-    /// Stops copying, and drops the incomplete copies, with which a consumer would miss changes. Call this before and after a promotion,
-    /// because the server may just be starting to create one.
+    /// Stops copying, and drops the incomplete copies, with which a consumer would miss changes. Call this before and
+    /// after a promotion, because the server may just be starting to create one.
     ///
     /// # Errors
     /// Fails unless they are gone.
@@ -65,7 +66,8 @@ impl LogicalSlots<'_> {
         Ok(())
     }
 
-    /// Stops copying, and lists the logical slots. The previous primary has listed its own `listing_age` ago.
+    /// Stops copying, and lists this standby's logical slots. `listing_age` is the time since the previous primary last
+    /// listed its own.
     ///
     /// # Errors
     /// Fails if the data directory does not respond.
@@ -78,18 +80,16 @@ impl LogicalSlots<'_> {
         }
         let method = self.method();
         let read = self.instance.run_blocking(move |instance| {
-            let data_dir = instance.data_dir();
-            let unusable = ownership::incomplete(data_dir)?.into_iter().flatten();
-            let mut unusable = Vec::from_iter(unusable.chain(state_file::synced_slots(data_dir)));
-            unusable.retain(|name| state_file::slots_dir(data_dir).join(name).exists());
-            Ok((ownership::on_disk(data_dir, method), unusable))
+            let doubtful = incomplete_or_synced_slots(instance.data_dir())?;
+            Ok((ownership::on_disk(instance.data_dir(), method), doubtful))
         });
-        let (valid, unless_valid) = read.await?;
+        let (valid, doubtful) = read.await?;
+        // A doubtful slot counts as unusable, unless the loop below finds it among the valid ones.
         let unusable = LocalSlot {
             kind: LocalSlotKind::UnusableCopy,
             ..LocalSlot::default()
         };
-        let mut slots = BTreeMap::from_iter(unless_valid.into_iter().map(|name| (name, unusable)));
+        let mut slots = BTreeMap::from_iter(doubtful.into_iter().map(|name| (name, unusable)));
         let state = self.state();
         for slot in valid {
             let seen = state.last_seen.get(&slot.name).map(Instant::elapsed);
@@ -182,6 +182,15 @@ impl LogicalSlots<'_> {
     }
 }
 
+/// Returns the existing slots that are incomplete copies, or that PostgreSQL has synchronized.
+fn incomplete_or_synced_slots(data_dir: &Path) -> Result<Vec<String>, PgError> {
+    let mut names = Vec::from_iter(ownership::incomplete(data_dir)?.unwrap_or_default());
+    names.extend(state_file::synced_slots(data_dir));
+    names.retain(|name| state_file::slots_dir(data_dir).join(name).exists());
+    Ok(names)
+}
+
+/// Returns an SQL condition on `pg_replication_slots` for the logical slots `names`.
 fn is_one_of(names: &BTreeSet<String>) -> String {
     let literals: Vec<String> = names.iter().map(|name| sql_literal(name)).collect();
     format!("slot_type = 'logical' AND slot_name IN ({})", literals.join(", "))

@@ -7,37 +7,28 @@ use super::{ACTION, SQL_TIMEOUT, ownership};
 use crate::configuration::conf_text::sql_literal;
 use crate::sql::session::NO_TIMEOUT;
 use crate::{Instance, LogicalSlots, PgError};
+use std::path::Path;
 
 /// Identifies the sessions that create copies.
 pub(super) const CREATION_PREFIX: &str = "/* pgctl slot copy */";
 
 impl LogicalSlots<'_> {
-    /// Marks the copies `complete` as usable, and starts creating copies of `slots`, unless the state was reset since
-    /// it had the count `resets`.
+    /// Marks the copies `complete` as usable, and starts background tasks that create copies of `slots`. Returns the
+    /// first error of the tasks that have ended since the last call.
+    ///
+    /// `resets` is the value of `CopyState::resets` from when `slots` were listed. If it has changed, the server has
+    /// stopped following that primary, and no task is started.
     pub(super) async fn create_copies(
         self,
         slots: Vec<LogicalSlot>,
         complete: Vec<String>,
         resets: u64,
     ) -> Result<(), PgError> {
-        let mut result = Ok(());
-        while let Some(ended) = self.state().creations.try_join_next() {
-            result = result.and(ended.unwrap_or(Ok(())));
-        }
+        let result = self.collect_finished_creations();
         let is_creating = !self.state().creations.is_empty();
         let new: Vec<String> = slots.iter().map(|slot| slot.name.clone()).collect();
         let record = self.instance.run_blocking(move |instance| {
-            let data_dir = instance.data_dir();
-            complete
-                .iter()
-                .try_for_each(|name| ownership::mark_as_copy(data_dir, name))?;
-            let mut listed = ownership::incomplete(data_dir)?.unwrap_or_default();
-            let existing = super::slot_names(data_dir).filter(|_| !is_creating);
-            listed.retain(|name| {
-                !complete.contains(name) && existing.as_ref().is_none_or(|it| it.contains(name))
-            });
-            listed.extend(new);
-            ownership::set_incomplete(data_dir, &listed)
+            update_incomplete_list(instance.data_dir(), &complete, new, is_creating)
         });
         record.await?;
         let mut state = self.state();
@@ -48,6 +39,37 @@ impl LogicalSlots<'_> {
         }
         result
     }
+
+    /// Removes the tasks that have ended, and returns their first error.
+    fn collect_finished_creations(self) -> Result<(), PgError> {
+        let mut result = Ok(());
+        while let Some(ended) = self.state().creations.try_join_next() {
+            result = result.and(ended.unwrap_or(Ok(())));
+        }
+        result
+    }
+}
+
+/// Takes the `complete` copies off the list of incomplete ones, and adds the `new` ones. Names without a slot are removed
+/// too, unless a task `is_creating` a slot that may not exist yet.
+fn update_incomplete_list(
+    data_dir: &Path,
+    complete: &[String],
+    new: Vec<String>,
+    is_creating: bool,
+) -> Result<(), PgError> {
+    for name in complete {
+        ownership::mark_as_copy(data_dir, name)?;
+    }
+    let mut listed = ownership::incomplete(data_dir)?.unwrap_or_default();
+    listed.retain(|name| !complete.contains(name));
+    if let Some(existing) = super::slot_names(data_dir)
+        && !is_creating
+    {
+        listed.retain(|name| existing.contains(name));
+    }
+    listed.extend(new);
+    ownership::set_incomplete(data_dir, &listed)
 }
 
 /// Creates a copy of `slot`. That takes until the transactions that are running on the primary have ended.

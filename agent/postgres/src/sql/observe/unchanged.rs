@@ -1,4 +1,5 @@
-//! Repeats the last observation of a server in which only WAL positions have moved.
+//! Makes the periodic observation of the local server cheaper. If only WAL positions have moved, the last complete
+//! observation, the *baseline*, is repeated with the new positions.
 //!
 //! A small query and the metadata of a few files show whether anything else has changed. Any difference, error or delay
 //! leads to a complete observation in the same round, so a failure is noticed as early as with complete ones.
@@ -9,7 +10,7 @@ use crate::processes::proc_table::Process;
 use crate::readiness::fingerprint;
 use crate::sql::session::NO_TIMEOUT;
 use crate::sql::status_query::StatusRow;
-use agent_core::view::Server;
+use agent_core::view::{PrimaryView, Server, StandbyView};
 use futures::FutureExt;
 use pg_formats::Lsn;
 use pg_formats::lock_file::LOCK_FILE;
@@ -60,10 +61,25 @@ pub(super) fn file_stamps(data_dir: &Path) -> u64 {
     fingerprint(&(), &WATCHED.map(|name| data_dir.join(name)))
 }
 
-/// Reads a column of the type `pg_lsn` that can be NULL.
-fn lsn(row: &Row, column: &str) -> Result<Option<Lsn>, tokio_postgres::Error> {
-    let value: Option<PgLsn> = row.try_get(column)?;
-    Ok(value.map(|value| Lsn(u64::from(value))))
+/// Reads a column of the type `pg_lsn`. Returns `None` if it is NULL or unreadable.
+fn lsn(row: &Row, column: &str) -> Option<Lsn> {
+    let value: PgLsn = row.try_get(column).ok()?;
+    Some(Lsn(u64::from(value)))
+}
+
+/// Reads a position that a standby has reported. As in a complete observation, one that has reported nothing yet is at
+/// position 0. Returns `None` if the column is unreadable.
+fn reported_lsn(row: &Row, column: &str) -> Option<Lsn> {
+    let value: Option<PgLsn> = row.try_get(column).ok()?;
+    Some(Lsn(value.map_or(0, u64::from)))
+}
+
+/// Returns the row whose `fixed_state` is `expected`.
+fn row_in_state<'a>(rows: &'a [Row], expected: &str) -> Option<&'a Row> {
+    rows.iter().find(|row| {
+        row.try_get::<_, &str>("fixed_state")
+            .is_ok_and(|found| found == expected)
+    })
 }
 
 impl Observer<'_> {
@@ -82,8 +98,10 @@ impl Observer<'_> {
             self.query_positions(baseline.status.standby)
         );
         self.update_positions(&mut baseline, &rows?)?;
-        let is_same =
-            Some(stamps.ok()??) == baseline.disk.stamps && self.instance.process().pid() == postmaster;
+        let Ok(Some(stamps)) = stamps else {
+            return None;
+        };
+        let is_same = baseline.disk.stamps == Some(stamps) && self.instance.process().pid() == postmaster;
         is_same.then_some(baseline)
     }
 
@@ -105,47 +123,52 @@ impl Observer<'_> {
 
     /// Returns `None` if `rows` show another state than that of `baseline`, or lack a position.
     fn update_positions(self, baseline: &mut Baseline, rows: &[Row]) -> Option<()> {
-        let find = |state: String| {
-            rows.iter().find(|row| {
-                row.try_get::<_, &str>("fixed_state")
-                    .is_ok_and(|found| found == state)
-            })
-        };
-        let (status, loaded) = (&baseline.status, &baseline.status.loaded);
         match &mut baseline.server {
             // The position of a standby that is to be promoted depends on its WAL files.
             Server::Standby(standby) if !standby.replay_paused && self.memory.granted.lock().is_none() => {
-                // Only on the receiver's own timeline does a position need no history file.
-                let (pid, timeline) = (status.receiver.as_ref()?.pid, standby.position.timeline);
-                let row = find(format!("{loaded} {pid} streaming {} f", timeline.0))?;
-                let receiver = standby.receiver.as_mut().filter(|it| it.streaming)?;
-                receiver.latest_end = lsn(row, "latest_end_lsn").ok()??;
-                standby.position.lsn = lsn(row, "wal_end").ok()??;
-                standby.replay = lsn(row, "replay_lsn").ok()??;
-                let age_ms: Option<i64> = row.try_get("replay_age_ms").ok()?;
-                standby.replay_age_ms = age_ms.map(u64::try_from).transpose().ok()?;
+                update_standby(standby, &baseline.status, rows)
             }
-            Server::Primary(primary) if rows.len() == primary.standbys.len().max(1) => {
-                let senders = status.standbys.as_deref().unwrap_or_default();
-                if senders.is_empty() {
-                    find(loaded.clone())?;
-                }
-                for (sender, standby) in senders.iter().zip(&mut primary.standbys) {
-                    let row = find(format!(
-                        "{loaded} {} {} {}",
-                        sender.pid,
-                        sender.state.as_ref()?,
-                        standby.sync_state
-                    ))?;
-                    // As in a complete observation, a standby that has reported nothing yet is at position 0.
-                    standby.flush = lsn(row, "flush_lsn").ok()?.unwrap_or_default();
-                    standby.replay = lsn(row, "replay_lsn").ok()?.unwrap_or_default();
-                }
-                let wal_ends = rows.iter().map(|row| lsn(row, "wal_end").ok().flatten());
-                primary.position.lsn = wal_ends.max()??;
-            }
-            _ => return None,
+            Server::Primary(primary) => update_primary(primary, &baseline.status, rows),
+            _ => None,
         }
-        Some(())
     }
+}
+
+/// Takes the positions from the result of [`STANDBY_SQL`], if the same WAL receiver is still streaming.
+fn update_standby(standby: &mut StandbyView, status: &StatusRow, rows: &[Row]) -> Option<()> {
+    let pid = status.receiver.as_ref()?.pid;
+    // Only on the receiver's own timeline does a position need no history file. The final `f` means "not paused".
+    let expected = format!(
+        "{} {pid} streaming {} f",
+        status.loaded, standby.position.timeline.0
+    );
+    let row = row_in_state(rows, &expected)?;
+    let receiver = standby.receiver.as_mut().filter(|receiver| receiver.streaming)?;
+    receiver.latest_end = lsn(row, "latest_end_lsn")?;
+    standby.position.lsn = lsn(row, "wal_end")?;
+    standby.replay = lsn(row, "replay_lsn")?;
+    let age_ms: Option<i64> = row.try_get("replay_age_ms").ok()?;
+    standby.replay_age_ms = age_ms.map(u64::try_from).transpose().ok()?;
+    Some(())
+}
+
+/// Takes the positions from the result of [`PRIMARY_SQL`], if it has the same WAL senders in the same states.
+fn update_primary(primary: &mut PrimaryView, status: &StatusRow, rows: &[Row]) -> Option<()> {
+    let expected_rows = primary.standbys.len().max(1);
+    if rows.len() != expected_rows {
+        return None;
+    }
+    let senders = status.standbys.as_deref().unwrap_or_default();
+    if senders.is_empty() {
+        row_in_state(rows, &status.loaded)?;
+    }
+    for (sender, standby) in senders.iter().zip(&mut primary.standbys) {
+        let state = sender.state.as_ref()?;
+        let expected = format!("{} {} {state} {}", status.loaded, sender.pid, standby.sync_state);
+        let row = row_in_state(rows, &expected)?;
+        standby.flush = reported_lsn(row, "flush_lsn")?;
+        standby.replay = reported_lsn(row, "replay_lsn")?;
+    }
+    primary.position.lsn = rows.iter().filter_map(|row| lsn(row, "wal_end")).max()?;
+    Some(())
 }

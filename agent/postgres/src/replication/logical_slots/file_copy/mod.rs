@@ -54,6 +54,20 @@ impl FileCopies {
         }
     }
 
+    /// Keeps those of the `missing` slots that are due for a copy, and discards the staged files of all others.
+    fn retain_due(&mut self, missing: &mut Vec<LogicalSlot>, data_dir_id: Option<DataId>, now: Instant) {
+        self.missing_since
+            .retain(|name, _| missing.iter().any(|slot| slot.name == *name));
+        missing.retain(|slot| {
+            let missing_since = *self.missing_since.entry(slot.name.clone()).or_insert(now);
+            let last_copy = self.installed.get(&slot.name);
+            now - missing_since >= MIN_SLOT_AGE
+                && last_copy.is_none_or(|copy| copy.may_repeat(data_dir_id, now))
+        });
+        self.staged
+            .retain(|name, _| missing.iter().any(|slot| slot.name == *name));
+    }
+
     /// Says why the `missing` slots have not been copied yet.
     pub fn explain(&self, mut missing: BTreeMap<String, SlotObstacle>) -> BTreeMap<String, SlotObstacle> {
         for (name, why) in missing
@@ -111,24 +125,12 @@ impl LogicalSlots<'_> {
         let (data_dir_id, now) = (data_id::read(&self.config.data_dir).id, Instant::now());
         {
             let state = &mut *self.state();
-            let files = &mut state.files;
             // The retry delay applies to a slot, not to a later one with the same name.
-            files
+            state
+                .files
                 .installed
                 .retain(|name, _| state.last_seen.contains_key(name));
-            files
-                .missing_since
-                .retain(|name, _| missing.iter().any(|slot| slot.name == *name));
-            missing.retain(|slot| {
-                now - *files.missing_since.entry(slot.name.clone()).or_insert(now) >= MIN_SLOT_AGE
-                    && files
-                        .installed
-                        .get(&slot.name)
-                        .is_none_or(|it| it.may_repeat(data_dir_id, now))
-            });
-            files
-                .staged
-                .retain(|name, _| missing.iter().any(|slot| slot.name == *name));
+            state.files.retain_due(&mut missing, data_dir_id, now);
         }
         if missing.is_empty() {
             return Ok(());
@@ -167,7 +169,8 @@ impl LogicalSlots<'_> {
         let dir = pg_wal_dir(&self.config.data_dir);
         let entries = std::fs::read_dir(&dir).map_err(PgError::file("read", &dir))?;
         let number = |entry: std::fs::DirEntry| {
-            Some(parse_segment_name(entry.file_name().to_str()?, size)?.1.0 / size)
+            let (_, segment_start) = parse_segment_name(entry.file_name().to_str()?, size)?;
+            Some(segment_start.0 / size)
         };
         let present: BTreeSet<u64> = entries.flatten().filter_map(number).collect();
         Ok((start.0 / size..redo.0 / size).all(|number| present.contains(&number)))
@@ -197,9 +200,9 @@ impl LogicalSlots<'_> {
                 );
             }
             let mut state = self.state();
-            state
-                .missing
-                .retain(|missing, _| !is_complete || *missing != name);
+            if is_complete {
+                state.missing.remove(&name);
+            }
             state.last_seen.insert(name.clone(), Instant::now());
             let installed = SlotCopy::after(state.files.installed.get(&name), data_dir_id, Instant::now());
             state.files.installed.insert(name, installed);
