@@ -4,6 +4,10 @@
 //! all observers. See "A primary that cannot serve" in `docs/safety.md`.
 //!
 //! Invariant: a decision here can only withhold a renewal, which the lease already tolerates as a lost datagram.
+//!
+//! The *lease* is the primary's time-limited permission to write, which a majority of the *voters* keeps renewing. An
+//! observer has *doubts* for a few seconds after a slow response. Meanwhile it also tests logins, and queries a standby
+//! as a *control* of its own network.
 
 use agent_core::cluster::{
     Candidates, Cause, ClusterState, EpochRecord, NoSuccessor, SwitchoverPhase, SyncMode,
@@ -86,23 +90,51 @@ pub struct Observer {
     control_answered: Option<MonoTime>,
     /// The quickest query so far, which estimates the round-trip time.
     fastest_ms: Option<u64>,
-    /// When each recent TCP connection was made, and how many milliseconds it took.
-    round_trips: Vec<(MonoTime, u64)>,
+    /// The recent TCP connections, quickest first.
+    round_trips: Vec<RoundTrip>,
     doubts_until: MonoTime,
     probe: Probe,
     /// Whether a report suggests that logins fail, and when they were last tested.
     suspects_logins: bool,
     last_login: MonoTime,
-    /// The progress at the last commit that was seen, and when that was.
-    progress: Option<(CommitProgress, MonoTime)>,
-    /// Whether commits have ceased, and whether this observer has made one since.
+    last_commit: Option<SeenCommit>,
+    /// Whether commits have ceased, so that this observer must make one.
     needs_commit: bool,
+    /// Whether this observer has made a commit since the last one that it saw.
     has_committed: bool,
-    rejected: Option<(MonoTime, String)>,
+    rejection: Option<Rejection>,
     served_ms: u64,
     lacks_standbys_since: Option<MonoTime>,
     last_tick: Option<MonoTime>,
-    withholds: Option<(Epoch, MonoTime)>,
+    withholding: Option<Withholding>,
+}
+
+/// A TCP connection to the primary.
+#[derive(Debug, Clone, Copy)]
+struct RoundTrip {
+    at: MonoTime,
+    took_ms: u64,
+}
+
+/// The primary's progress when it was last seen to commit.
+#[derive(Debug, Clone, Copy)]
+struct SeenCommit {
+    progress: CommitProgress,
+    at: MonoTime,
+}
+
+/// An uninterrupted series of rejected probes, with its latest error.
+#[derive(Debug, Clone)]
+struct Rejection {
+    since: MonoTime,
+    why: String,
+}
+
+/// This voter's refusal to renew the lease of `epoch`.
+#[derive(Debug, Clone, Copy)]
+struct Withholding {
+    epoch: Epoch,
+    until: MonoTime,
 }
 
 /// Returns the primary that `me` must measure, with the timeline that identifies its promotion. Besides the voters, the
@@ -196,12 +228,15 @@ impl Observer {
         self.probe
     }
 
+    /// Records the outcome of the probe that [`Observer::begin`] has started.
     pub fn end(&mut self, response: Response, now: MonoTime) {
         match response {
             Response::Failed(why) => return self.primary.failed(why),
             Response::Rejected(why) => {
-                let since = self.rejected.as_ref().map_or(now, |(since, _)| *since);
-                (self.rejected, self.progress, self.needs_commit) = (Some((since, why)), None, false);
+                let since = self.rejection.as_ref().map_or(now, |earlier| earlier.since);
+                self.rejection = Some(Rejection { since, why });
+                self.last_commit = None;
+                self.needs_commit = false;
             }
             Response::Answered {
                 progress,
@@ -209,20 +244,10 @@ impl Observer {
                 wal_writer_delay,
             } => {
                 self.fastest_ms = Some(self.fastest_ms.map_or(query_ms, |fastest| fastest.min(query_ms)));
-                self.rejected = None;
-                self.has_committed |= self.probe.commits;
-                let last_commit = match self.progress {
-                    Some((known, at)) if !progress.is_beyond(known) => at,
-                    _ => {
-                        (self.progress, self.has_committed) = (Some((progress, now)), false);
-                        now
-                    }
-                };
-                self.needs_commit = now.since(last_commit) >= COMMIT_AFTER;
-                if self.has_committed
-                    && !self.probe.commits
-                    && now.since(last_commit) >= STALLED_AFTER + 3 * wal_writer_delay
-                {
+                self.rejection = None;
+                let without_commit = self.track_commits(progress, now);
+                let earlier_commit_is_missing = self.has_committed && !self.probe.commits;
+                if earlier_commit_is_missing && without_commit >= STALLED_AFTER + 3 * wal_writer_delay {
                     return self.primary.failed("no commit reaches the disk".to_owned());
                 }
             }
@@ -231,12 +256,30 @@ impl Observer {
         self.note_wait(took_ms, now);
     }
 
+    /// Records the primary's `progress`, and returns the time since it was last seen to commit.
+    fn track_commits(&mut self, progress: CommitProgress, now: MonoTime) -> Duration {
+        self.has_committed |= self.probe.commits;
+        let without_commit = match self.last_commit {
+            Some(last) if !progress.is_beyond(last.progress) => now.since(last.at),
+            _ => {
+                self.last_commit = Some(SeenCommit { progress, at: now });
+                self.has_committed = false;
+                Duration::ZERO
+            }
+        };
+        self.needs_commit = without_commit >= COMMIT_AFTER;
+        without_commit
+    }
+
     /// Records the time of a TCP connection to the primary. A queue on a busy link prolongs it, but neither packet loss nor
     /// a slow server does.
     pub fn connected(&mut self, started: MonoTime, now: MonoTime) {
         if now.since(started) < CONNECT_RETRANSMISSION {
-            self.round_trips.push((now, now.0.saturating_sub(started.0)));
-            self.round_trips.sort_by_key(|(_, took_ms)| *took_ms);
+            self.round_trips.push(RoundTrip {
+                at: now,
+                took_ms: now.0.saturating_sub(started.0),
+            });
+            self.round_trips.sort_by_key(|trip| trip.took_ms);
         }
     }
 
@@ -259,60 +302,81 @@ impl Observer {
         now: MonoTime,
     ) -> ServiceReport {
         self.round_trips
-            .retain(|(at, _)| now.since(*at) < ROUND_TRIP_MAX_AGE);
+            .retain(|trip| now.since(trip.at) < ROUND_TRIP_MAX_AGE);
         let probe = self.primary.tick(now);
         self.note_wait(probe.silent_ms, now);
         self.suspects_logins = state
             .holder
             .is_some_and(|holder| reports.iter().any(|it| suggests_failing_logins(it, holder)));
-        let (has_doubts, elapsed) = (
-            self.has_doubts(now),
-            now.since(self.last_tick.replace(now).unwrap_or(now)),
-        );
-        if !has_doubts {
-            self.served_ms += u64::try_from(elapsed.as_millis()).unwrap_or(0).min(LATE_MS);
-            (self.control, self.control_answered) = Default::default();
-        }
-        self.control.tick(now);
+        self.advance_clocks(now);
         self.lacks_standbys_since =
             too_few_standbys(state, reports).map(|_| self.lacks_standbys_since.unwrap_or(now));
-        let verdict = (judge(state, reports) == Service::Unable).then(|| may_replace(state, reports));
-        if is_bound && matches!(verdict, Some(Ok(()))) {
-            self.withholds = Some((
-                state.epoch,
-                now.plus(state.settings.timing.promise() + WITHHOLD_MARGIN),
-            ));
-        }
-        self.withholds
-            .take_if(|(epoch, until)| *epoch != state.epoch || now >= *until);
+        let obstacle = self.judge_primary(state, reports, is_bound, now);
+
         let (limit_ms, window_ms) = (self.limit_ms(), state.settings.service_window_ms());
-        let rejected = self
-            .rejected
+        let lasting_rejection = self
+            .rejection
             .as_ref()
-            .filter(|(since, _)| since.0 + window_ms <= now.0);
+            .filter(|rejection| rejection.since.0 + window_ms <= now.0);
         ServiceReport {
             timeline: self.timeline,
             overdue_ms: self.primary.overdue_ms(limit_ms, window_ms),
             is_overdue: probe.silent_ms > limit_ms,
             probe,
-            has_doubts,
+            has_doubts: self.has_doubts(now),
             control_works: self.control_answered.is_some()
                 && self.control.overdue_ms(limit_ms, window_ms) <= window_ms / 5,
             served_ms: self.served_ms,
             lacks_standbys_ms: self
                 .lacks_standbys_since
                 .map_or(0, |since| now.0.saturating_sub(since.0)),
-            rejection: rejected.map(|(_, why)| why.clone()),
-            withholds_lease: self.withholds.is_some(),
-            obstacle: verdict.and_then(Result::err).map(|obstacle| obstacle.to_string()),
+            rejection: lasting_rejection.map(|rejection| rejection.why.clone()),
+            withholds_lease: self.withholding.is_some(),
+            obstacle: obstacle.map(|obstacle| obstacle.to_string()),
         }
+    }
+
+    /// Without doubts, counts the time since the last tick as served, and discards the measurement of the control.
+    fn advance_clocks(&mut self, now: MonoTime) {
+        let previous_tick = self.last_tick.replace(now).unwrap_or(now);
+        if !self.has_doubts(now) {
+            let elapsed_ms = u64::try_from(now.since(previous_tick).as_millis()).unwrap_or(0);
+            self.served_ms += elapsed_ms.min(LATE_MS);
+            self.control = Stopwatch::default();
+            self.control_answered = None;
+        }
+        self.control.tick(now);
+    }
+
+    /// Starts or stops withholding the lease. Returns the obstacle if the primary is unable to serve, but must stay.
+    fn judge_primary(
+        &mut self,
+        state: &ClusterState,
+        reports: &[&NodeReport],
+        is_bound: bool,
+        now: MonoTime,
+    ) -> Option<Obstacle> {
+        let mut obstacle = None;
+        if judge(state, reports) == Service::Unable {
+            obstacle = may_replace(state, reports).err();
+            if is_bound && obstacle.is_none() {
+                let until = now.plus(state.settings.timing.promise() + WITHHOLD_MARGIN);
+                self.withholding = Some(Withholding {
+                    epoch: state.epoch,
+                    until,
+                });
+            }
+        }
+        self.withholding
+            .take_if(|withholding| withholding.epoch != state.epoch || now >= withholding.until);
+        obstacle
     }
 
     /// Returns the time after which a response is overdue.
     fn limit_ms(&self) -> u64 {
         let median = self.round_trips.get(self.round_trips.len() / 2);
         self.fastest_ms
-            .max(median.map(|(_, took_ms)| *took_ms))
+            .max(median.map(|trip| trip.took_ms))
             .unwrap_or(0)
             .saturating_mul(ROUND_TRIPS)
             .clamp(LATE_MS, MAX_LIMIT_MS)
@@ -320,7 +384,12 @@ impl Observer {
 
     /// Raises doubts about a wait that is long for its kind of probe. One lost packet is enough on an open session.
     fn note_wait(&mut self, waited_ms: u64, now: MonoTime) {
-        if waited_ms >= self.limit_ms() / if self.probe.logs_in { 1 } else { 5 } {
+        let long_wait_ms = if self.probe.logs_in {
+            self.limit_ms()
+        } else {
+            self.limit_ms() / 5
+        };
+        if waited_ms >= long_wait_ms {
             self.doubts_until = now.plus(DOUBT_DURATION);
         }
     }
@@ -352,7 +421,17 @@ fn may_replace(state: &ClusterState, reports: &[&NodeReport]) -> Result<(), Obst
     {
         return Err(Obstacle::Paused);
     }
-    // The probation doubles with each consecutive replacement. A grant that led to no writes does not end the series.
+    let probation_ms = probation_ms(state);
+    if measurements(state, reports).all(|(_, service)| service.served_ms < probation_ms) {
+        return Err(Obstacle::Probation);
+    }
+    let candidates = Candidates::new(state, reports.iter().copied());
+    candidates.successor().map(drop).map_err(Obstacle::NoSuccessor)
+}
+
+/// Returns how long the primary must have served before it can be replaced. That time doubles with each consecutive
+/// replacement of a primary that could not serve. A grant that led to no writes does not end the series.
+fn probation_ms(state: &ClusterState) -> u64 {
     let mut replacements = 0_usize;
     for (grant, previous) in state.history.iter().rev().zip(state.history.iter().rev().skip(1)) {
         if grant.why.contains(EpochRecord::UNABLE_TO_SERVE_MARKER) {
@@ -361,12 +440,7 @@ fn may_replace(state: &ClusterState, reports: &[&NodeReport]) -> Result<(), Obst
             break;
         }
     }
-    let probation_ms = replacements
+    replacements
         .checked_sub(1)
-        .map_or(0, |earlier| PROBATION_MS << earlier.min(8));
-    if measurements(state, reports).all(|(_, service)| service.served_ms < probation_ms) {
-        return Err(Obstacle::Probation);
-    }
-    let candidates = Candidates::new(state, reports.iter().copied());
-    candidates.successor().map(drop).map_err(Obstacle::NoSuccessor)
+        .map_or(0, |earlier| PROBATION_MS << earlier.min(8))
 }

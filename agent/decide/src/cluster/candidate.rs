@@ -14,7 +14,7 @@
 
 use super::{CoordinatorView, ReleaseRound, slot_keeper};
 use agent_core::cluster::{
-    Cause, EpochChange, EpochRecord, Fitness, Release, SyncMode, SyncRule, UNKNOWN_LOSS, promotion_gate,
+    Cause, EpochChange, EpochRecord, Fitness, Rank, Release, SyncMode, SyncRule, UNKNOWN_LOSS, promotion_gate,
 };
 use agent_core::ids::NodeId;
 use agent_core::view::FenceReceipt;
@@ -34,20 +34,10 @@ pub(super) fn initial_sync_rule(
 ) -> SyncRule {
     let settings = &view.state.settings;
     let wanted = view.state.required_standbys();
-    // Find the other pledged nodes that can confirm the new primary's first commits.
     let mut followers: BTreeSet<NodeId> = released
         .iter()
-        .filter(|(node, _)| **node != to)
-        // A node that is `left_out` must not be promoted, but can still be a synchronous standby. A lease holder that
-        // has just failed cannot. `effective_position` is `None` for a node that is left out.
-        .filter(|(node, release)| match view.state.holder == Some(**node) {
-            true => release.effective_position().is_some(),
-            false => release.position.is_some(),
-        })
-        .filter(|(node, release)| position_is_valid(view, **node, release))
+        .filter(|(node, release)| **node != to && can_confirm_first_commits(view, **node, release))
         .map(|(node, _)| *node)
-        .filter(|node| !view.state.maintenance.contains(node) && !view.state.fenced.contains_key(node))
-        .filter(|node| view.state.confirms_after_promotion(*node))
         .collect();
     // If enough remain, keep only the followers that `sync_site` asks for, and then those that can be promoted.
     view.state.prefer_standbys(to, &mut followers);
@@ -84,6 +74,16 @@ pub(super) fn initial_sync_rule(
     }
 }
 
+/// Returns whether a pledged node can be a synchronous standby of the next primary from the start.
+fn can_confirm_first_commits(view: &CoordinatorView<'_>, node: NodeId, release: &Release) -> bool {
+    // A node that is `left_out` must not be promoted, but can still be a synchronous standby. A lease holder that
+    // has just failed cannot.
+    let is_failed_primary = view.state.holder == Some(node) && release.left_out;
+    let has_usable_position = release.position.is_some() && position_is_valid(view, node, release);
+    let is_in_service = !view.state.maintenance.contains(&node) && !view.state.fenced.contains_key(&node);
+    !is_failed_primary && has_usable_position && is_in_service && view.state.confirms_after_promotion(node)
+}
+
 /// Returns the best grant that the pledges of `round` allow. It may still be blocked by the promotion gate.
 ///
 /// Any subset of the pledged nodes that contains every acknowledged commit is equally safe. So this takes the first node
@@ -96,13 +96,12 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
         release.left_out = !position_is_valid(view, *node, release);
     }
     let position = |node: NodeId| valid.get(&node).and_then(Release::effective_position);
+    // Returns the grant for `to` without the nodes ahead of it and without `also_without`, if that passes the gate.
     let without_nodes_ahead = |to: NodeId, also_without: Option<NodeId>| {
-        let (mut released, own) = (valid.clone(), position(to)?);
-        for (node, release) in &mut released {
-            release.left_out |= release.position > Some(own) || also_without == Some(*node);
-        }
+        let released = leave_out_nodes(&valid, position(to)?, also_without);
         Some(grant(view, round, released, to, why)).filter(|change| passes_gate(view, change))
     };
+
     if let Some(manual) = state
         .manual_failover
         .as_ref()
@@ -138,6 +137,19 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
     best.or(Some(with_all_wal))
 }
 
+/// Returns `released` with the nodes beyond `limit`, and `also_without`, marked as `left_out`.
+fn leave_out_nodes(
+    released: &BTreeMap<NodeId, Release>,
+    limit: Position,
+    also_without: Option<NodeId>,
+) -> BTreeMap<NodeId, Release> {
+    let mut released = released.clone();
+    for (node, release) in &mut released {
+        release.left_out |= release.position > Some(limit) || also_without == Some(*node);
+    }
+    released
+}
+
 /// Returns the lease holder, unless it is as good a choice as any other node.
 fn failed_primary(view: &CoordinatorView<'_>, round: &ReleaseRound) -> Option<NodeId> {
     let holder = view.state.holder?;
@@ -145,6 +157,28 @@ fn failed_primary(view: &CoordinatorView<'_>, round: &ReleaseRound) -> Option<No
     let mut others = round.released.keys().filter(|node| **node != holder);
     let all_are_unhealthy = is_full(view, holder) && !others.any(|node| view.assess(*node).is_healthy());
     (!has_only_copy && !all_are_unhealthy).then_some(holder)
+}
+
+/// How suitable a node is as the next primary. The greatest wins, and earlier fields weigh more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Preference {
+    is_eligible: bool,
+    has_not_failed: bool,
+    /// Set only in `async` mode, in which passing over a node that can serve would lose commits.
+    async_commits: Option<AsyncPreference>,
+    rank: Rank,
+    /// This position may assume that the node has caught up.
+    position: Position,
+    pledged_position: Option<Position>,
+    replay_backlog: Reverse<u64>,
+    node: Reverse<NodeId>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct AsyncPreference {
+    is_healthy: bool,
+    position: Position,
+    is_standby: bool,
 }
 
 /// Returns the nodes that have a position in `released`, best first.
@@ -155,34 +189,30 @@ fn ranked_nodes(
 ) -> Vec<NodeId> {
     let candidates = view.candidates();
     let is_async = view.state.settings.sync_mode == SyncMode::Async;
-    let keys = released.iter().filter_map(|(&node, release)| {
-        let (position, fitness) = (release.effective_position()?, candidates.assess(node));
-        // In `async` mode, passing over a node that can serve would lose commits.
-        let commits = is_async.then_some((fitness.is_healthy(), position, view.state.holder != Some(node)));
-        // `released` may assume that nodes have caught up.
-        let pledged = view
-            .memory
-            .round
-            .as_ref()
-            .and_then(|round| round.position_of(node));
-        let speed = (
+    let round = view.memory.round.as_ref();
+    let preferences = released.iter().filter_map(|(&node, release)| {
+        let position = release.effective_position()?;
+        let fitness = candidates.assess(node);
+        Some(Preference {
+            is_eligible: fitness.is_eligible(),
+            has_not_failed: failed != Some(node),
+            async_commits: is_async.then_some(AsyncPreference {
+                is_healthy: fitness.is_healthy(),
+                position,
+                is_standby: view.state.holder != Some(node),
+            }),
+            rank: fitness.rank,
             position,
-            pledged,
-            Reverse(fitness.replay_backlog().unwrap_or(u64::MAX)),
-        );
-        Some((
-            fitness.is_eligible(),
-            failed != Some(node),
-            commits,
-            fitness.rank,
-            speed,
-            Reverse(node),
-        ))
+            pledged_position: round.and_then(|round| round.position_of(node)),
+            replay_backlog: Reverse(fitness.replay_backlog().unwrap_or(u64::MAX)),
+            node: Reverse(node),
+        })
     });
-    BTreeSet::from_iter(keys)
+    let worst_first: BTreeSet<Preference> = preferences.collect();
+    worst_first
         .into_iter()
         .rev()
-        .map(|(.., Reverse(node))| node)
+        .map(|preference| preference.node.0)
         .collect()
 }
 

@@ -11,14 +11,15 @@
 //!
 //! See `docs/safety.md`, sections 2 to 4.
 
+mod delay;
+
 use super::{
     ClusterAction, CoordinatorView, ReleaseRound, candidate, catch_up, procedures, slot_keeper, stonith,
 };
 use crate::Decision;
 use agent_core::catalog::check;
 use agent_core::cluster::{
-    Candidates, CatchUp, Cause, Command, EpochChange, EpochRecord, Exclusion, SwitchoverPhase, SyncRule,
-    promotion_gate,
+    CatchUp, Cause, Command, EpochChange, EpochRecord, Exclusion, SwitchoverPhase, SyncRule, promotion_gate,
 };
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::reason::Reason;
@@ -150,7 +151,7 @@ pub(super) fn assess<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Asses
 
 /// Promotes a new primary.
 pub(super) fn replace_primary(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Decision<ClusterAction> {
-    if let Some(decision) = delay_failover(view, ended) {
+    if let Some(decision) = delay::delay_failover(view, ended) {
         return decision;
     }
     // A lease holder that has rejoined under a new node ID is no longer a member, but the history has its name.
@@ -191,32 +192,7 @@ fn grant_or_wait(
     };
     // The grant needs a candidate, which must pass the promotion gate and be able to arm any required watchdog.
     let Some(change) = candidate::best_grant(view, round, why) else {
-        let detail = "failover is waiting for a data node to pledge and report its WAL position";
-        let is_unrestored = |(node, release): (&NodeId, &agent_core::cluster::Release)| {
-            release
-                .position
-                .is_some_and(|it| !view.state.restores.position_counts(*node, it))
-        };
-        let restored = view
-            .state
-            .restores
-            .restored
-            .filter(|_| round.released.iter().any(is_unrestored));
-        let reason = match (restored, view.state.fenced.keys().find(|node| **node != ended.holder)) {
-            (Some(restored), _) => check::DATA_IS_ON_THE_RESTORED_LINE.blocked(
-                "the pledged nodes still have the data from before the restore",
-                format!("Start node \"{}\", which has the restored data. If its data is unusable, repeat the restore.", view.name(restored.node)),
-            ),
-            (None, Some(node)) => {
-                let hint = format!("Start a standby, or run \"pgctl unfence {}\".", view.name(*node));
-                check::TARGET_IS_FURTHEST.blocked(detail, hint)
-            }
-            (None, None) => check::TARGET_IS_FURTHEST.waiting(
-                detail,
-                "Running agents start PostgreSQL and report automatically. If this persists, start the agents on the \
-                 data nodes, or check their logs.",
-            ),
-        };
+        let reason = no_candidate_reason(view, round, ended.holder);
         return wait("wait-for-pledges", vec![reason]);
     };
     let checks = promotion_gate::check(&view.state, &change);
@@ -256,6 +232,39 @@ fn grant_or_wait(
         reasons: checks.clone(),
         ..Decision::execute("grant-epoch", view.propose_grant(change, &checks))
     })
+}
+
+/// Explains why none of the pledged nodes can replace `holder`.
+fn no_candidate_reason(view: &CoordinatorView<'_>, round: &ReleaseRound, holder: NodeId) -> Reason {
+    let restores = &view.state.restores;
+    let has_old_data = round.released.iter().any(|(node, release)| {
+        release
+            .position
+            .is_some_and(|position| !restores.position_counts(*node, position))
+    });
+    if has_old_data && let Some(restored) = restores.restored {
+        let hint = format!(
+            "Start node \"{}\", which has the restored data. If its data is unusable, repeat the restore.",
+            view.name(restored.node)
+        );
+        return check::DATA_IS_ON_THE_RESTORED_LINE.blocked(
+            "the pledged nodes still have the data from before the restore",
+            hint,
+        );
+    }
+    let detail = "failover is waiting for a data node to pledge and report its WAL position";
+    if let Some(fenced) = view.state.fenced.keys().find(|node| **node != holder) {
+        let hint = format!(
+            "Start a standby, or run \"pgctl unfence {}\".",
+            view.name(*fenced)
+        );
+        return check::TARGET_IS_FURTHEST.blocked(detail, hint);
+    }
+    check::TARGET_IS_FURTHEST.waiting(
+        detail,
+        "Running agents start PostgreSQL and report automatically. If this persists, start the agents on the \
+         data nodes, or check their logs.",
+    )
 }
 
 fn missing_watchdog(view: &CoordinatorView<'_>, node: NodeId) -> Option<Reason> {
@@ -441,74 +450,6 @@ fn poll_voters_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterA
     );
     let receipt = view.memory.receipt;
     Some(Decision::execute("ask-the-voters", ClusterAction::AskBound { next, receipt }).with_reason(reason))
-}
-
-/// Returns the sentence with the command that replaces `holder` now, if a node can.
-fn manual_failover_hint(view: &CoordinatorView<'_>, holder: NodeId) -> String {
-    let others = view.state.members.keys().filter(|node| **node != holder);
-    let reports = others.filter_map(|node| view.fresh_report(*node));
-    let hint = |to| {
-        format!(
-            " To fail over now, run \"pgctl failover --to {}\".",
-            view.name(to)
-        )
-    };
-    Candidates::new(&view.state, reports)
-        .successor()
-        .map_or_else(|_| String::new(), hint)
-}
-
-/// Returns a decision that postpones the failover, because automation is paused or the last failover was too recent.
-fn delay_failover(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<Decision<ClusterAction>> {
-    let is_manual = view.state.manual_failover.is_some() || view.state.switchover.is_some();
-    if let Some(pause) = view.state.promotion_pause()
-        && !is_manual
-    {
-        let reason = check::AUTOMATION_IS_ON.blocked(
-            format!("automatic failover is paused: {}", pause.reason),
-            format!(
-                "Run \"pgctl resume\".{}",
-                manual_failover_hint(view, ended.holder)
-            ),
-        );
-        return Some(Decision::wait("paused", reason));
-    }
-    // Do not delay if an operator asked for the change, if the primary is known to have stopped, or if it never
-    // accepted writes (`promotion` is `None`).
-    if is_manual || ended.receipt.is_some() || view.state.promotion.is_none() {
-        return None;
-    }
-    let epoch_start = view.memory.epoch_since?;
-    let pause = failover_delay(view.memory.short_epochs, view.state.settings.failover_pause_ms);
-    if view.now.since(epoch_start) >= pause {
-        return None;
-    }
-    let until = epoch_start.plus(pause);
-    let reason = check::NO_FLAPPING.blocked(
-        format!(
-            "the last change of primary was {} s ago",
-            view.now.since(epoch_start).as_secs()
-        ),
-        format!(
-            "Automatic failover resumes {} s after that change.{}",
-            pause.as_secs(),
-            manual_failover_hint(view, ended.holder)
-        ),
-    );
-    Some(Decision::wait("no-flapping", reason).recheck_at(until, "the pause between failovers ends"))
-}
-
-/// Returns how long an epoch must last before an automatic failover may end it. The delay is zero after a stable epoch,
-/// and doubles with each consecutive short one, up to `longest_ms`. A single second failure is therefore handled
-/// immediately, but an unstable network cannot keep moving the primary.
-fn failover_delay(short_epochs: u32, longest_ms: u64) -> Duration {
-    // The delay is 2 s after one short epoch. The limit on the shift prevents an overflow.
-    let delay_ms = if short_epochs == 0 {
-        0
-    } else {
-        1_000_u64 << short_epochs.min(16)
-    };
-    Duration::from_millis(delay_ms.min(longest_ms))
 }
 
 /// Ends the record of a requested change that has left `holder` serving, so that a pause applies again.

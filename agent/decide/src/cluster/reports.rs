@@ -3,13 +3,15 @@
 //! * Where the primary's WAL ends, which limits the data loss of a failover. The primary's node is the *lease holder*:
 //!   it keeps renewing a time-limited permission to accept writes with the voters.
 //! * When the last network outage ended, that is, when a majority of the voters became reachable again.
+//! * The progress of a failover, in which the nodes *pledge*: they abandon the current *epoch* (a numbered period with
+//!   at most one primary) and report their WAL positions.
 
 use super::scheduled_jobs::is_reported;
 use super::{CatchUpProgress, CoordinatorMemory, ReleaseRound};
 use agent_core::cluster::{CatchUp, Cause, ClusterState};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::MonoTime;
-use agent_core::view::{ClusterView, PgObservation, REPORT_MAX_AGE, Server};
+use agent_core::view::{ClusterView, NodeReport, PgObservation, REPORT_MAX_AGE, Server};
 use pg_formats::{ControlState, Position};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -62,6 +64,34 @@ impl PrimaryWalEstimate {
         self.renewed_at = self.renewed_at.max(other.renewed_ms_ago.map(time));
     }
 
+    /// Adds what a node's `report`, which arrived at `report_time`, shows about the lease holder's WAL and renewals.
+    fn record_report(&mut self, state: &ClusterState, report: &NodeReport, report_time: MonoTime) {
+        let position = report.pg.as_ref().and_then(PgObservation::position);
+        // Ignore the lease holder's position if its data directory was replaced by an older copy.
+        let data_identity = report.pg.as_ref().and_then(|pg| pg.data);
+        let is_holder_data = state.holder == Some(report.node) && state.was_granted_with(data_identity);
+        if is_holder_data && position.is_some() {
+            // Before its promotion, the lease holder is a standby with a position from an earlier epoch.
+            self.end = self.end.max(position);
+            self.reported_at = self.reported_at.max(Some(report_time));
+        } else if let Some(Server::Standby(standby)) = report.pg.as_ref().map(|pg| &pg.server)
+            && let Some(receiver) = &standby.receiver
+            && let Some(position) = position.filter(|position| position.timeline == state.timeline)
+        {
+            // A standby on the current timeline knows the end of WAL that its upstream announced last.
+            let lsn = position.lsn.max(receiver.latest_end);
+            self.end = self.end.max(Some(Position { lsn, ..position }));
+        }
+        // `silent_for` is how long ago this voter last received a lease renewal from the current primary.
+        if report.voter.epoch == state.epoch
+            && let Some(since_renewal) = report.voter.silent_for
+        {
+            let ms_since_renewal = u64::try_from(since_renewal.as_millis()).unwrap_or(u64::MAX);
+            let renewed = MonoTime(report_time.0.saturating_sub(ms_since_renewal));
+            self.renewed_at = self.renewed_at.max(Some(renewed));
+        }
+    }
+
     /// Returns the end of the lease holder's WAL; `None` if it may have written much more since its last report.
     #[must_use]
     pub fn known_end(&self) -> Option<Position> {
@@ -86,49 +116,59 @@ impl CoordinatorMemory {
         }
         self.record_reports(state, reports);
         self.track_contact(me, state, reports, now);
-        let all_reports = || reports.reports.values().map(|(_, report)| report);
-        let pg = |node| reports.fresh(node, now, REPORT_MAX_AGE)?.pg.as_ref();
-        let primary = state.holder.and_then(pg);
-        if let Some(primary) =
-            primary.filter(|pg| state.pause.is_some() || matches!(pg.server, Server::Primary(_)))
-        {
-            self.was_stopped = primary
-                .control
-                .is_some_and(|it| it.state == ControlState::ShutDown)
-                && state
-                    .data_members()
-                    .filter_map(|(node, _)| pg(node))
-                    .all(|pg| pg.server == Server::Down);
-        }
-        let services = || {
-            all_reports()
-                .filter_map(|report| report.service.as_ref())
-                .filter(|it| it.timeline == state.timeline)
-        };
-        self.lease_was_withheld =
-            services().any(|it| it.withholds_lease || (self.lease_was_withheld && it.has_doubts));
-        // Keep the lease holder's fence receipt, even if later reports lack it.
-        self.receipt = all_reports()
+        self.track_cluster_stop(state, reports, now);
+        self.track_withheld_lease(state, reports);
+        self.track_unreported_jobs(state, reports, now);
+
+        // Keep the lease holder's fence receipt (its confirmation that the server has stopped), even if later reports
+        // lack it.
+        self.receipt = latest_reports(reports)
             .filter_map(|report| report.holder.as_ref()?.fenced)
             .find(|receipt| receipt.epoch == state.epoch && Some(receipt.node) == state.holder)
             .or(self.receipt);
+
+        // A pledge is orphaned if it is for an epoch that has not begun, as after an interrupted failover.
+        let has_orphaned_pledge = latest_reports(reports).any(|report| report.pledge > state.epoch);
+        self.orphaned_pledge_since = has_orphaned_pledge.then(|| self.orphaned_pledge_since.unwrap_or(now));
+    }
+
+    /// Updates `was_stopped`. After a pause, it keeps its value until the primary runs again.
+    fn track_cluster_stop(&mut self, state: &ClusterState, reports: &ClusterView, now: MonoTime) {
+        let observation = |node| reports.fresh(node, now, REPORT_MAX_AGE)?.pg.as_ref();
+        let Some(primary) = state.holder.and_then(observation) else {
+            return;
+        };
+        if state.pause.is_some() || matches!(primary.server, Server::Primary(_)) {
+            let was_shut_down = primary
+                .control
+                .is_some_and(|control| control.state == ControlState::ShutDown);
+            let mut observations = state.data_members().filter_map(|(node, _)| observation(node));
+            self.was_stopped = was_shut_down && observations.all(|pg| pg.server == Server::Down);
+        }
+    }
+
+    /// Updates `lease_was_withheld`, which stays set for as long as any node doubts that the primary serves.
+    fn track_withheld_lease(&mut self, state: &ClusterState, reports: &ClusterView) {
+        let was_withheld = self.lease_was_withheld;
+        self.lease_was_withheld = latest_reports(reports)
+            .filter_map(|report| report.service.as_ref())
+            .filter(|service| service.timeline == state.timeline)
+            .any(|service| service.withholds_lease || (was_withheld && service.has_doubts));
+    }
+
+    fn track_unreported_jobs(&mut self, state: &ClusterState, reports: &ClusterView, now: MonoTime) {
         self.job_unreported_since
             .retain(|kind, _| state.jobs.running.contains_key(kind));
         for (kind, job) in &state.jobs.running {
-            if is_reported(
-                job,
-                reports
-                    .fresh(job.node, now, REPORT_MAX_AGE)
-                    .map(|report| &**report),
-            ) {
+            let report = reports
+                .fresh(job.node, now, REPORT_MAX_AGE)
+                .map(|report| &**report);
+            if is_reported(job, report) {
                 self.job_unreported_since.remove(kind);
             } else {
                 self.job_unreported_since.entry(*kind).or_insert(now);
             }
         }
-        // A pledge is orphaned if it is for an epoch that has not begun, as after an interrupted failover.
-        let has_orphaned_pledge = all_reports().any(|report| report.pledge > state.epoch);
-        self.orphaned_pledge_since = has_orphaned_pledge.then(|| self.orphaned_pledge_since.unwrap_or(now));
     }
 
     /// Resets the memory, except for the count of failovers in quick succession.
@@ -195,16 +235,12 @@ impl CoordinatorMemory {
         let recently_heard = reported
             .chain(answered)
             .filter(|(_, at)| now.since(*at) <= IN_CONTACT);
-        // If this node and the recently heard ones are a majority, `replace` records the contact and returns the time
-        // of the previous one. A long gap between the two was an outage.
-        if state
-            .voters
-            .is_majority(&recently_heard.map(|(node, _)| node).chain([me]).collect())
-            && self
-                .contact
-                .replace(now)
-                .is_some_and(|previous_contact| now.since(previous_contact) > OUTAGE)
-        {
+        let in_contact = recently_heard.map(|(node, _)| node).chain([me]).collect();
+        if !state.voters.is_majority(&in_contact) {
+            return;
+        }
+        let previous_contact = self.contact.replace(now);
+        if previous_contact.is_some_and(|at| now.since(at) > OUTAGE) {
             self.reconnected = Some(now);
         }
     }
@@ -213,11 +249,8 @@ impl CoordinatorMemory {
     /// primary on another node, its failure explains the change. Any other change is treated as the end of a network
     /// outage.
     pub fn on_leader_change(&mut self, previous: NodeId, state: &ClusterState, me: NodeId, now: MonoTime) {
-        // There is a primary, and it is not the case that it was the previous leader on another node.
-        if state
-            .holder
-            .is_some_and(|holder| holder != previous || holder == me)
-        {
+        let primary_has_failed = state.holder == Some(previous) && previous != me;
+        if state.holder.is_some() && !primary_has_failed {
             self.reconnected = Some(now);
         }
     }
@@ -226,30 +259,7 @@ impl CoordinatorMemory {
     pub fn record_reports(&mut self, state: &ClusterState, reports: &ClusterView) {
         self.catch_up.record_reports(state, reports);
         for (report_time, report) in reports.reports.values() {
-            let position = report.pg.as_ref().and_then(PgObservation::position);
-            // Ignore the lease holder's position if its data directory was replaced by an older copy.
-            let data_identity = report.pg.as_ref().and_then(|pg| pg.data);
-            let is_holder_data = state.holder == Some(report.node) && state.was_granted_with(data_identity);
-            if is_holder_data && position.is_some() {
-                // Before its promotion, the lease holder is a standby with a position from an earlier epoch.
-                self.primary_wal.end = self.primary_wal.end.max(position);
-                self.primary_wal.reported_at = self.primary_wal.reported_at.max(Some(*report_time));
-            } else if let Some(Server::Standby(standby)) = report.pg.as_ref().map(|pg| &pg.server)
-                && let Some(receiver) = &standby.receiver
-                && let Some(position) = position.filter(|position| position.timeline == state.timeline)
-            {
-                // A standby on the current timeline knows the end of WAL that its upstream announced last.
-                let lsn = position.lsn.max(receiver.latest_end);
-                self.primary_wal.end = self.primary_wal.end.max(Some(Position { lsn, ..position }));
-            }
-            // `silent_for` is how long ago this voter last received a lease renewal from the current primary.
-            if report.voter.epoch == state.epoch
-                && let Some(since_renewal) = report.voter.silent_for
-            {
-                let ms_since_renewal = u64::try_from(since_renewal.as_millis()).unwrap_or(u64::MAX);
-                let renewed = MonoTime(report_time.0.saturating_sub(ms_since_renewal));
-                self.primary_wal.renewed_at = self.primary_wal.renewed_at.max(Some(renewed));
-            }
+            self.primary_wal.record_report(state, report, *report_time);
             // Track since when each agent has supported a higher feature level (protocol version) than the cluster
             // uses.
             if report.level > state.level {
@@ -259,4 +269,8 @@ impl CoordinatorMemory {
             }
         }
     }
+}
+
+fn latest_reports(view: &ClusterView) -> impl Iterator<Item = &NodeReport> {
+    view.reports.values().map(|(_, report)| &**report)
 }

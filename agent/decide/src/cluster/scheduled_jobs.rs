@@ -176,12 +176,7 @@ fn schedule_status(view: &CoordinatorView<'_>, kind: JobKind) -> Option<Schedule
     };
     let window_ms = settings.backup_window_minutes.saturating_mul(60_000);
     if late_ms >= window_ms {
-        // A schedule from the cluster's creation has no start time. No run was missed before the cluster existed.
-        let first_epoch = view.state.history.front().filter(|it| it.epoch.0 == 1);
-        if since == WallTime::default()
-            && first_epoch.is_none_or(|it| due < it.granted_at)
-            && !view.state.jobs.handled.contains_key(&kind)
-        {
+        if predates_cluster(view, kind, due, since) {
             return None;
         }
         return skip(format!(
@@ -197,6 +192,15 @@ fn schedule_status(view: &CoordinatorView<'_>, kind: JobKind) -> Option<Schedule
         return skip(format!("{attempts} attempts failed{}", last.unwrap_or_default()));
     }
     Some(ScheduleStatus::Due(due))
+}
+
+/// Returns whether `due` is from before the cluster existed, so that no run was missed. `since` is when the schedule
+/// took effect, and is zero for a schedule from the cluster's creation.
+fn predates_cluster(view: &CoordinatorView<'_>, kind: JobKind, due: WallTime, since: WallTime) -> bool {
+    let first_epoch = view.state.history.front().filter(|record| record.epoch.0 == 1);
+    since == WallTime::default()
+        && first_epoch.is_none_or(|record| due < record.granted_at)
+        && !view.state.jobs.handled.contains_key(&kind)
 }
 
 fn propose_job_command(rule: &str, change: JobCommand) -> Decision<ClusterAction> {
@@ -280,10 +284,8 @@ fn choose_node<'a>(
     if kind.needs_no_server() {
         return choose_repository_node(view, kind, due);
     }
-    let settings = &view.state.settings;
-    let holder = view.state.holder;
-    let primary_lsn = holder
-        .and_then(|holder| view.fresh_report(holder)?.pg.as_ref()?.position())
+    let primary_lsn = primary_report(view)
+        .and_then(|report| report.pg.as_ref()?.position())
         .map(|position| position.lsn);
     let tried: BTreeSet<&str> = view
         .state
@@ -291,12 +293,7 @@ fn choose_node<'a>(
         .attempts_for(kind, due)
         .map(|record| record.node.as_str())
         .collect();
-    // Commits wait for `k` of the rule's members. If it has no more than that, every commit waits for each of them.
-    let is_required_standby = |node| {
-        let rule = view.state.sync_rule();
-        rule.is_some_and(|rule| rule.members.contains(&node) && rule.members.len() <= rule.k as usize)
-    };
-    let last_success = view.state.jobs.last_done.get(&kind);
+
     let mut rejections = Vec::new();
     let mut eligible = Vec::new();
     for (id, member) in view.state.data_members() {
@@ -305,50 +302,73 @@ fn choose_node<'a>(
             None => eligible.extend(view.fresh_report(id)),
         }
     }
-    let best = eligible.into_iter().min_by_key(|report| {
-        let name = view.name(report.node);
-        let position = report.pg.as_ref().and_then(|pg| pg.position());
-        let candidate = Candidate {
-            node: report.node,
-            lag_bytes: primary_lsn
-                .zip(position)
-                .map(|(end, position)| end.bytes_since(position.lsn)),
-            has_repository_error: has_repository_error(report),
-            has_failed: tried.contains(name.as_str()),
-            is_required_for_commits: is_required_standby(report.node),
-            ran_last_success: last_success.is_some_and(|success| success.node == name),
-        };
-        candidate.rank()
-    });
-    let usable_primary = holder
-        .and_then(|holder| view.fresh_report(holder))
-        .filter(|report| has_repository(report) && is_healthy(report, settings));
-    if let Some(report) = best {
+    let best = eligible
+        .into_iter()
+        .min_by_key(|report| describe_candidate(view, kind, report, primary_lsn, &tried).rank());
+
+    let settings = &view.state.settings;
+    let usable_primary =
+        primary_report(view).filter(|report| has_repository(report) && is_healthy(report, settings));
+    if let Some(standby) = best {
         // Recovery conflicts can cancel a dump on every standby, but not on the primary.
-        let standbys_have_failed = kind == JobKind::Dump && tried.contains(view.name(report.node).as_str());
-        let fallback = usable_primary
-            .filter(|_| standbys_have_failed && settings.backup_from != BackupSourceRule::StandbyOnly);
-        return Ok(fallback.unwrap_or(report));
+        let standbys_have_failed = kind == JobKind::Dump && tried.contains(view.name(standby.node).as_str());
+        let prefers_primary = standbys_have_failed && settings.backup_from != BackupSourceRule::StandbyOnly;
+        return Ok(usable_primary.filter(|_| prefers_primary).unwrap_or(standby));
     }
-    // No standby is eligible. Use the primary if `backup_from` allows it, but for a restore drill only if
-    // the cluster has no standby.
-    let standby_count = view
+    match usable_primary {
+        Some(primary) if may_fall_back_to_primary(view, kind, late_ms) => Ok(primary),
+        _ if rejections.is_empty() => Err(NoJobNode::NoStandby),
+        _ => Err(NoJobNode::Ineligible(rejections)),
+    }
+}
+
+fn primary_report<'a>(view: &'a CoordinatorView<'_>) -> Option<&'a NodeReport> {
+    view.fresh_report(view.state.holder?)
+}
+
+/// Collects the facts by which an eligible standby is ranked. `tried` names the nodes on which the job has failed.
+fn describe_candidate(
+    view: &CoordinatorView<'_>,
+    kind: JobKind,
+    report: &NodeReport,
+    primary_lsn: Option<Lsn>,
+    tried: &BTreeSet<&str>,
+) -> Candidate {
+    let name = view.name(report.node);
+    let position = report.pg.as_ref().and_then(|pg| pg.position());
+    // Commits wait for `k` of the rule's members. If it has no more than that, every commit waits for each of them.
+    let is_required_for_commits = view
+        .state
+        .sync_rule()
+        .is_some_and(|rule| rule.members.contains(&report.node) && rule.members.len() <= rule.k as usize);
+    let last_success = view.state.jobs.last_done.get(&kind);
+    Candidate {
+        node: report.node,
+        lag_bytes: primary_lsn
+            .zip(position)
+            .map(|(end, position)| end.bytes_since(position.lsn)),
+        has_repository_error: has_repository_error(report),
+        has_failed: tried.contains(name.as_str()),
+        is_required_for_commits,
+        ran_last_success: last_success.is_some_and(|success| success.node == name),
+    }
+}
+
+/// Returns whether `backup_from` lets the primary run a job for which no standby is eligible. A restore drill runs
+/// there only if the cluster has no standby.
+fn may_fall_back_to_primary(view: &CoordinatorView<'_>, kind: JobKind, late_ms: u64) -> bool {
+    let has_standby = view
         .state
         .data_members()
-        .filter(|(id, _)| Some(*id) != holder)
-        .count();
-    let primary_allowed = match settings.backup_from {
+        .any(|(node, _)| Some(node) != view.state.holder);
+    if kind == JobKind::Drill && has_standby {
+        return false;
+    }
+    match view.state.settings.backup_from {
         BackupSourceRule::StandbyOnly => false,
-        BackupSourceRule::PreferStandby => standby_count == 0 || late_ms >= PRIMARY_AFTER_MS,
+        BackupSourceRule::PreferStandby => !has_standby || late_ms >= PRIMARY_AFTER_MS,
         BackupSourceRule::Any => true,
-    };
-    let primary =
-        usable_primary.filter(|_| primary_allowed && (kind != JobKind::Drill || standby_count == 0));
-    primary.ok_or(if rejections.is_empty() {
-        NoJobNode::NoStandby
-    } else {
-        NoJobNode::Ineligible(rejections)
-    })
+    }
 }
 
 /// Chooses the node for a job that needs no server: any node with a repository, the primary's last.

@@ -1,7 +1,8 @@
-//! Decides whether a failover waits for a node that has more logical slots than those that have pledged.
+//! Decides whether a failover waits for a node that has more logical slots than those that have *pledged*, that is,
+//! abandoned the old primary and reported their WAL positions.
 //!
-//! This must be decided before the grant, because PostgreSQL drops the copies of slots that the new primary lacks. It
-//! only delays the grant, so it does not affect which commits survive.
+//! This must be decided before the *grant*, the log entry that names the next primary, because PostgreSQL drops the
+//! copies of slots that the new primary lacks. It only delays the grant, so it does not affect which commits survive.
 
 use super::{CoordinatorView, candidate};
 use agent_core::cluster::{Cause, EpochChange, Fitness, Switchover};
@@ -39,17 +40,22 @@ fn may_start(fitness: &Fitness<'_>, pg: &PgObservation) -> bool {
 /// Returns a standby that is worth waiting for, because `change` would lose logical slots that it has.
 pub(super) fn awaited_standby(view: &CoordinatorView<'_>, change: &EpochChange) -> Option<NodeId> {
     let candidates = view.candidates();
-    candidates.observation(change.to).filter(|_| may_wait(view))?;
+    if candidates.observation(change.to).is_none() || !may_wait(view) {
+        return None;
+    }
     let chosen = candidates.assess(change.to);
-    let keepers = candidates.standbys().filter(|it| {
-        it.is_eligible()
-            && it.lost_slots.len() < chosen.lost_slots.len()
-            && it.rank > chosen.rank
-            && candidates
-                .observation(it.node)
-                .is_some_and(|pg| may_start(it, pg))
-    });
-    keepers.max_by_key(|it| it.rank).map(|it| it.node)
+    let is_worth_waiting_for = |standby: &Fitness<'_>| {
+        let is_better = standby.lost_slots.len() < chosen.lost_slots.len() && standby.rank > chosen.rank;
+        let is_expected = candidates
+            .observation(standby.node)
+            .is_some_and(|pg| may_start(standby, pg));
+        standby.is_eligible() && is_better && is_expected
+    };
+    let best = candidates
+        .standbys()
+        .filter(is_worth_waiting_for)
+        .max_by_key(|standby| standby.rank);
+    best.map(|standby| standby.node)
 }
 
 /// Returns whether the primary's server has stopped, is worth starting again, and has more logical slots than any
@@ -59,29 +65,36 @@ pub(super) fn only_crashed_primary_has_slots(view: &CoordinatorView<'_>) -> bool
     let Some((holder, pg)) = view.state.holder.zip(candidates.last_primary()) else {
         return false;
     };
-    let mut grants = view.state.history.iter().rev();
-    let was_just_restarted = grants.next().zip(grants.next()).is_some_and(|(last, previous)| {
-        matches!(last.cause, Cause::Failover | Cause::Renewal)
-            && last.holder == previous.holder
-            && view.wall.0.abs_diff(last.granted_at.0) < RESTART_INTERVAL_MS
-    });
+    let has_stopped =
+        candidate::current_receipt(view).is_some_and(|receipt| receipt.epoch == view.state.epoch);
+    if !has_stopped || !is_automatic(view) || !is_in_time(view, holder) {
+        return false;
+    }
     let primary = candidates.assess(holder);
-    let has_pledged = |node| {
-        view.memory
-            .round
-            .as_ref()
-            .is_some_and(|it| it.position_of(node).is_some())
-    };
-    let is_in_time = |node| may_wait(view) || has_pledged(node);
+    let is_worth_starting =
+        may_start(&primary, pg) && !view.memory.lease_was_withheld && !was_just_restarted(view);
+    if !is_worth_starting || pg.consumer_slots.is_empty() {
+        return false;
+    }
     let mut standbys = candidates
         .standbys()
-        .filter(|it| it.is_eligible() && is_in_time(it.node));
-    is_automatic(view)
-        && is_in_time(holder)
-        && candidate::current_receipt(view).is_some_and(|receipt| receipt.epoch == view.state.epoch)
-        && !view.memory.lease_was_withheld
-        && !was_just_restarted
-        && may_start(&primary, pg)
-        && !pg.consumer_slots.is_empty()
-        && standbys.all(|it| it.lost_slots.len() > primary.lost_slots.len())
+        .filter(|standby| standby.is_eligible() && is_in_time(view, standby.node));
+    standbys.all(|standby| standby.lost_slots.len() > primary.lost_slots.len())
+}
+
+/// Returns whether `node` has pledged with a position, or may still be waited for.
+fn is_in_time(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    let round = view.memory.round.as_ref();
+    may_wait(view) || round.is_some_and(|round| round.position_of(node).is_some())
+}
+
+/// Returns whether the primary was promoted again after its own failure within `RESTART_INTERVAL_MS`.
+fn was_just_restarted(view: &CoordinatorView<'_>) -> bool {
+    let mut grants = view.state.history.iter().rev();
+    let (Some(last), Some(previous)) = (grants.next(), grants.next()) else {
+        return false;
+    };
+    matches!(last.cause, Cause::Failover | Cause::Renewal)
+        && last.holder == previous.holder
+        && view.wall.0.abs_diff(last.granted_at.0) < RESTART_INTERVAL_MS
 }

@@ -3,6 +3,10 @@
 //!
 //! `pg_hba.conf` enforces the rule. But libpq abandons its host list at such a rejection, so the port is closed too: by
 //! the packet filter, or else by running the server on its Unix socket only.
+//!
+//! A *grant* is the log entry that starts an *epoch*, a numbered period in which only one node (`state.holder`) may be
+//! primary. The *granted history* is the timeline history that those primaries have written. A node's `pledge` is the
+//! latest epoch that it has committed to, and its `lineage` the latest one whose history is known to contain its WAL.
 
 use super::{Conf, Decision, NodeAction, NodeMemory, NodeView};
 use agent_core::catalog::check;
@@ -38,16 +42,23 @@ impl NodeMemory {
         if self.restored.is_some() || state.is_standby_cluster() {
             return false;
         }
-        let is_uncompared = own_grant(state, me, pg).is_some_and(|grant| {
-            let is_granted_again = state.holder == Some(me) && grant.timeline < state.timeline;
-            let is_included =
-                grant.epoch < state.epoch && pg.control.is_some_and(|it| shutdown_is_in_grant(state, it));
-            !is_granted_again && !is_included && self.lineage <= Some(grant.epoch)
-        });
+        let is_uncompared =
+            own_grant(state, me, pg).is_some_and(|grant| !self.is_in_granted_history(state, grant, pg));
         // An outdated state lacks the grant, but the node's own files show a later epoch.
         let is_unknown = Some(pledge).max(self.lineage) > Some(state.epoch)
             && pg.control.is_some_and(|it| it.newest_timeline() > state.timeline);
         is_uncompared || is_unknown || pg.diverged.is_some()
+    }
+
+    /// Returns whether the WAL that this node wrote as the primary of `grant` is known to be in the granted history.
+    fn is_in_granted_history(&self, state: &ClusterState, grant: &EpochRecord, pg: &PgObservation) -> bool {
+        let is_primary_again = state.holder == Some(grant.holder) && grant.timeline < state.timeline;
+        let successor_has_all_wal = grant.epoch < state.epoch
+            && pg
+                .control
+                .is_some_and(|control| shutdown_is_in_grant(state, control));
+        let has_followed_later_primary = self.lineage > Some(grant.epoch);
+        is_primary_again || successor_has_all_wal || has_followed_later_primary
     }
 }
 
@@ -72,6 +83,19 @@ impl NodeView<'_> {
         has_ended && self.may_have_discarded_commits()
     }
 
+    /// Returns whether a standby is fetching WAL from another node in a failover, so that it may need this node's.
+    fn may_supply_wal(&self) -> bool {
+        let is_failing_over = self.pledge > self.state.epoch;
+        let mut peers = self.peers.iter().filter_map(|peer| peer.pg.as_ref());
+        is_failing_over
+            && peers.any(|pg| matches!(&pg.server, Server::Standby(standby) if standby.is_catching_up()))
+    }
+
+    /// Returns whether the server rejects clients, or this agent has not configured it yet.
+    fn may_refuse_clients(&self) -> bool {
+        self.conf.as_ref().is_none_or(|conf| conf.refuse_clients)
+    }
+
     /// Returns whether the server must not listen on its port. It listens while a failover may need its WAL.
     fn needs_socket_only(&self) -> bool {
         let epoch = self.state.epoch;
@@ -92,13 +116,7 @@ impl NodeView<'_> {
             self.pg.server,
             Server::Standby(_) | Server::Starting { .. } | Server::Unresponsive { .. } | Server::Busy { .. }
         );
-        let mut peers = self.peers.iter().filter_map(|peer| peer.pg.as_ref());
-        let may_supply_wal = self.pledge > self.state.epoch
-            && peers.any(|pg| matches!(&pg.server, Server::Standby(standby) if standby.is_catching_up()));
-        is_running
-            && self.awaits_admission()
-            && self.conf.as_ref().is_none_or(|conf| conf.refuse_clients)
-            && !may_supply_wal
+        is_running && self.awaits_admission() && self.may_refuse_clients() && !self.may_supply_wal()
     }
 }
 
@@ -134,23 +152,8 @@ pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> D
 }
 
 /// Applies the rule to each start and to a standby that is left waiting, whoever started it, also in a paused cluster.
-pub(super) fn enforce(view: &NodeView<'_>, mut decision: Decision<NodeAction>) -> Decision<NodeAction> {
-    if let [NodeAction::Start { conf }] = decision.actions.as_slice()
-        && view.needs_socket_only()
-    {
-        decision.actions = vec![NodeAction::StartSocketOnly { conf: conf.clone() }];
-    }
-    // The server restarts next, so it must not become synchronous, or receive WAL whose replay is delayed.
-    if let [
-        NodeAction::Configure {
-            conf,
-            lineage: Some(_),
-        },
-    ] = decision.actions.as_mut_slice()
-        && view.pg.socket_only
-    {
-        *conf = view.without_upstream();
-    }
+pub(super) fn enforce(view: &NodeView<'_>, decision: Decision<NodeAction>) -> Decision<NodeAction> {
+    let decision = adapt_to_socket_only(view, decision);
     let is_disconnected = matches!(&view.pg.server, Server::Standby(standby) if standby.upstream.is_none());
     if !is_disconnected || !decision.actions.is_empty() || !view.awaits_admission() {
         return decision;
@@ -167,4 +170,25 @@ pub(super) fn enforce(view: &NodeView<'_>, mut decision: Decision<NodeAction>) -
     } else {
         decision
     }
+}
+
+/// Changes the actions for a server that must start on its socket only, or already runs that way.
+fn adapt_to_socket_only(view: &NodeView<'_>, mut decision: Decision<NodeAction>) -> Decision<NodeAction> {
+    if let [NodeAction::Start { conf }] = decision.actions.as_slice()
+        && view.needs_socket_only()
+    {
+        decision.actions = vec![NodeAction::StartSocketOnly { conf: conf.clone() }];
+    }
+    // The server restarts next, so it must not become synchronous, or receive WAL whose replay is delayed.
+    if let [
+        NodeAction::Configure {
+            conf,
+            lineage: Some(_),
+        },
+    ] = decision.actions.as_mut_slice()
+        && view.pg.socket_only
+    {
+        *conf = view.without_upstream();
+    }
+    decision
 }

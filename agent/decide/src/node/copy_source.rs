@@ -6,6 +6,7 @@
 
 use super::{Decision, NodeAction, NodeView, RestorableBackup};
 use agent_core::catalog::check;
+use agent_core::cluster::SourceSite;
 use agent_core::ids::NodeId;
 use agent_core::view::{NodeReport, Server, Upstream};
 use pg_formats::Lsn;
@@ -68,49 +69,57 @@ pub struct CopySources {
 /// Returns the sources of a new copy, or `None` if there is no server to follow.
 #[must_use]
 pub fn copy_sources(view: &NodeView<'_>) -> Option<CopySources> {
-    let server = |role: &str, node: NodeId| {
-        Some((
-            format!("{role} \"{}\"", view.state.name_of(node)),
-            view.upstream(node)?,
-        ))
-    };
     if let Some(following) = &view.state.following {
-        let mut other_upstreams = Vec::new();
-        let upstream = match view.state.creator? {
-            leader if leader == view.me => {
-                let describe = |it: Upstream| {
-                    (
-                        format!("server {}:{} of the source cluster", it.host, it.port),
-                        it,
-                    )
-                };
-                let first = super::site::choose_source_server(view, &following.site);
-                let all = following.site.servers.iter().map(|(host, port)| Upstream {
-                    host: host.clone(),
-                    port: *port,
-                    ..first.clone()
-                });
-                other_upstreams.extend(all.filter(|it| *it != first).map(describe));
-                describe(first)
-            }
-            leader => server("standby leader", leader)?,
-        };
+        return standby_cluster_sources(view, &following.site);
+    }
+    let holder = view.state.holder?;
+    let standby = from_standby(view, holder).ok();
+    Some(CopySources {
+        backup: from_repository(view).ok().flatten().cloned(),
+        standby: standby.and_then(|node| describe_member(view, "standby", node)),
+        upstream: describe_member(view, "primary", holder)?,
+        other_upstreams: Vec::new(),
+    })
+}
+
+/// In a standby cluster, the standby leader copies a server of the source cluster `site`, and the other nodes copy the
+/// standby leader.
+fn standby_cluster_sources(view: &NodeView<'_>, site: &SourceSite) -> Option<CopySources> {
+    let leader = view.state.creator?;
+    if leader != view.me {
         return Some(CopySources {
             backup: None,
             standby: None,
-            upstream,
-            other_upstreams,
+            upstream: describe_member(view, "standby leader", leader)?,
+            other_upstreams: Vec::new(),
         });
     }
-    let holder = view.state.holder?;
+    let first = super::site::choose_source_server(view, site);
+    let all = site.servers.iter().map(|(host, port)| Upstream {
+        host: host.clone(),
+        port: *port,
+        ..first.clone()
+    });
+    let other_upstreams = all
+        .filter(|server| *server != first)
+        .map(describe_source_server)
+        .collect();
     Some(CopySources {
-        backup: from_repository(view).ok().flatten().cloned(),
-        standby: from_standby(view, holder)
-            .ok()
-            .and_then(|node| server("standby", node)),
-        upstream: server("primary", holder)?,
-        other_upstreams: Vec::new(),
+        backup: None,
+        standby: None,
+        upstream: describe_source_server(first),
+        other_upstreams,
     })
+}
+
+fn describe_member(view: &NodeView<'_>, role: &str, node: NodeId) -> Option<(String, Upstream)> {
+    let description = format!("{role} \"{}\"", view.state.name_of(node));
+    Some((description, view.upstream(node)?))
+}
+
+fn describe_source_server(server: Upstream) -> (String, Upstream) {
+    let description = format!("server {}:{} of the source cluster", server.host, server.port);
+    (description, server)
 }
 
 /// Decides for a node that has no data directory.
@@ -236,23 +245,28 @@ fn from_standby(view: &NodeView<'_>, holder: NodeId) -> Result<NodeId, NoStandby
     if view.memory.failed_copy_sources.contains(&CopySource::Standby) {
         return Err(NoStandby::LastCopyFailed);
     }
-    let state = &view.state;
-    let damaged = view.holder.as_ref().and_then(|report| report.archive.as_ref());
     let eligible = view.peers.iter().filter_map(|report| {
-        let is_excluded = report.node == holder
-            || report.node == view.me
-            || has_checksums(report) != view.holder.as_deref().and_then(has_checksums)
-            || state.maintenance.contains(&report.node)
-            || state.fenced.contains_key(&report.node)
-            || state.differing_nodes().any(|node| node == report.node)
-            || damaged.is_some_and(|it| it.damaged_nodes.contains_key(&state.name_of(report.node)));
-        let position = streaming_position(view, report).filter(|_| !is_excluded)?;
+        let position = streaming_position(view, report).filter(|_| may_be_copied(view, holder, report))?;
         Some((position, report.node))
     });
     eligible
         .max_by_key(|(position, node)| (*position, std::cmp::Reverse(*node)))
         .map(|(_, node)| node)
         .ok_or(NoStandby::NoneStreaming)
+}
+
+/// Returns whether the node of `report` is another standby that is in service, and whose data can be trusted.
+fn may_be_copied(view: &NodeView<'_>, holder: NodeId, report: &NodeReport) -> bool {
+    let (state, node) = (&view.state, report.node);
+    if node == holder || node == view.me {
+        return false;
+    }
+    let is_out_of_service = state.maintenance.contains(&node) || state.fenced.contains_key(&node);
+    let differs_from_primary = has_checksums(report) != view.holder.as_deref().and_then(has_checksums)
+        || state.differing_nodes().any(|differing| differing == node);
+    let archive = view.holder.as_ref().and_then(|primary| primary.archive.as_ref());
+    let is_damaged = archive.is_some_and(|archive| archive.damaged_nodes.contains_key(&state.name_of(node)));
+    !is_out_of_service && !differs_from_primary && !is_damaged
 }
 
 /// Returns a standby's end of WAL if it is healthy and streams in the current epoch.

@@ -2,6 +2,8 @@
 //!
 //! The agent and the simulator hold a [`Memory`], which changes only through [`Memory::observe`] and
 //! [`Memory::record`]. Both therefore run the same bookkeeping.
+//!
+//! An *epoch* is a numbered period in which only one node, its *lease holder*, may be primary.
 
 use super::streaming::{Streaming, StreamingState};
 use super::{CopySource, Effect, LeaseView, RestoredData, StallDetector, StandbyLiveness};
@@ -89,10 +91,16 @@ pub struct NodeMemory {
     epoch: Epoch,
     stored: DataState,
     is_rewinding: bool,
-    /// The number of failed rewinds in an epoch.
-    rewind_failures: (Epoch, u32),
+    rewind_failures: RewindFailures,
     /// The source of the last copy, kept until the standby streams steadily.
     unproven_source: Option<CopySource>,
+}
+
+/// The number of failed rewinds in an epoch.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+struct RewindFailures {
+    epoch: Epoch,
+    count: u32,
 }
 
 /// The facts about the data directory that the agent stores on disk, in this format.
@@ -230,7 +238,10 @@ impl Memory {
                 memory.adopting_since = since(memory.adopting_since, !has_lease);
             }
             Server::Standby(standby) => memory.track_streaming(standby, now),
-            _ => (memory.streaming, memory.not_streaming_since) = Default::default(),
+            _ => {
+                memory.streaming = StreamingState::default();
+                memory.not_streaming_since = None;
+            }
         }
     }
 
@@ -250,20 +261,26 @@ impl Memory {
                 memory.diverged = Some(epoch);
             }
             Outcome::Copied(source) => {
-                (memory.unproven_source, memory.rewind_failures.1) = (source, 0);
-                (memory.diverged, memory.rewind_failed) = (None, None);
+                memory.unproven_source = source;
+                memory.rewind_failures.count = 0;
+                memory.diverged = None;
+                memory.rewind_failed = None;
             }
             Outcome::CopyFailed(source) => memory.failed_copy_sources.extend(source),
             Outcome::DataSetAside => {
                 // Failed rewinds are no reason to delay the copy. A copy that never streamed steadily counts as failed.
-                (memory.reinit_requested, memory.job_failed_at) = (false, None);
+                memory.reinit_requested = false;
+                memory.job_failed_at = None;
                 memory.failed_copy_sources.extend(memory.unproven_source.take());
             }
             Outcome::JobSucceeded => {
-                (memory.is_rewinding, memory.job_failed_at, memory.jobs_failed) = (false, None, 0)
+                memory.is_rewinding = false;
+                memory.job_failed_at = None;
+                memory.jobs_failed = 0;
             }
             Outcome::JobFailed => {
-                (memory.is_rewinding, memory.job_failed_at) = (false, Some(now));
+                memory.is_rewinding = false;
+                memory.job_failed_at = Some(now);
                 memory.jobs_failed = memory.jobs_failed.saturating_add(1);
             }
             Outcome::TimelinesForgotten => memory.forgot_timelines_in = Some(memory.epoch),
@@ -325,7 +342,8 @@ impl NodeMemory {
             .observe(now, standby.upstream.is_some(), is_streaming, wal_end);
         if streaming == Streaming::Steady {
             // Reset these here, because a standby cluster never has the epoch change that would reset them.
-            (self.unproven_source, self.rewind_failures.1) = (None, 0);
+            self.unproven_source = None;
+            self.rewind_failures.count = 0;
             self.failed_copy_sources.clear();
         }
         self.not_streaming_since = match streaming {
@@ -336,9 +354,11 @@ impl NodeMemory {
     }
 
     fn count_rewind_failure(&mut self, epoch: Epoch) {
-        let (counted_in, failures) = self.rewind_failures;
-        self.rewind_failures = (epoch, if counted_in == epoch { failures + 1 } else { 1 });
-        if self.rewind_failures.1 >= MAX_REWIND_FAILURES {
+        if self.rewind_failures.epoch != epoch {
+            self.rewind_failures = RewindFailures { epoch, count: 0 };
+        }
+        self.rewind_failures.count += 1;
+        if self.rewind_failures.count >= MAX_REWIND_FAILURES {
             self.rewind_failed = Some(epoch);
         }
     }

@@ -32,50 +32,68 @@ pub fn replay_urgency(
     pg: &PgObservation,
     primary_report: Option<&NodeReport>,
 ) -> Option<ReplayUrgency> {
-    let can_change_primary = !state.is_standby_cluster() && state.restores.running.is_none();
-    let standby = match &pg.server {
-        Server::Standby(standby) => standby,
-        // A failover is waiting for this node, or has chosen it. A restarted standby can report its position only after
-        // it has replayed its own WAL.
-        Server::Starting { .. }
-            if can_change_primary && (pledge > state.epoch || state.holder == Some(me)) =>
-        {
-            return Some(ReplayUrgency::WritesWait);
+    match &pg.server {
+        // A restarted standby can report its position only after it has replayed its own WAL.
+        Server::Starting { .. } => failover_waits_for(state, me, pledge).then_some(ReplayUrgency::WritesWait),
+        Server::Standby(standby) if first_commit_waits_for(state, me, primary_report) => {
+            let is_behind = standby.replay < standby.position.lsn;
+            (is_behind || standby.replay_paused).then_some(ReplayUrgency::WritesWait)
         }
-        _ => return None,
-    };
-    // Whether neither the log nor the new primary's report shows that it accepts writes yet.
-    let first_commit_pending = state
+        Server::Standby(_) => {
+            switchover_waits_for(state, me, primary_report).then_some(ReplayUrgency::SwitchoverWaits)
+        }
+        _ => None,
+    }
+}
+
+/// Returns whether a failover is waiting for this node, or has chosen it.
+fn failover_waits_for(state: &ClusterState, me: NodeId, pledge: Epoch) -> bool {
+    can_change_primary(state) && (pledge > state.epoch || state.holder == Some(me))
+}
+
+/// Returns whether a new primary does not accept writes yet, and this node is that primary or must confirm its commits.
+/// A standby connects to the new primary only after it has replayed the WAL of the old one.
+fn first_commit_waits_for(state: &ClusterState, me: NodeId, primary_report: Option<&NodeReport>) -> bool {
+    let is_pending_in_log = state
         .history
         .back()
-        .is_some_and(|epoch| epoch.opened_at.is_none())
-        && !primary_report
-            .and_then(|report| report.holder)
-            .is_some_and(|holder_status| {
-                holder_status.epoch == state.epoch && holder_status.client_gate_open
-            });
-    // A synchronous standby is a member of a rule that makes commits wait for `k` standbys.
-    let synchronous = state
-        .sync_rule()
-        .is_some_and(|rule| rule.k > 0 && rule.members.contains(&me));
-    // Writes then wait for this node if it is the new primary, or must confirm that primary's commits: a standby
-    // connects to the new primary only after it has replayed the WAL of the old one. That matters only while replay is
-    // behind or paused.
-    if first_commit_pending && (state.holder == Some(me) || (can_change_primary && synchronous)) {
-        return (standby.replay < standby.position.lsn || standby.replay_paused)
-            .then_some(ReplayUrgency::WritesWait);
+        .is_some_and(|epoch| epoch.opened_at.is_none());
+    let primary_status = primary_report.and_then(|report| report.holder);
+    let reports_writes =
+        primary_status.is_some_and(|status| status.epoch == state.epoch && status.client_gate_open);
+    if !is_pending_in_log || reports_writes {
+        return false;
     }
-    // After a switchover, the old primary replaces only one synchronous standby. With `k > 1`, the other members are
-    // needed too.
-    let needed_for_commits = synchronous && state.sync_rule().is_some_and(|rule| rule.k > 1);
-    // A switchover needs this node if it is the target, or if the new primary's commits will need it.
-    let switchover = state
-        .switchover
-        .as_ref()
-        .filter(|running| running.to == me || (needed_for_commits && running.to != running.from))?;
+    state.holder == Some(me) || (can_change_primary(state) && is_synchronous(state, me))
+}
+
+/// Returns whether a switchover is past its first checkpoint, and this node is its target or will have to confirm the
+/// target's commits.
+fn switchover_waits_for(state: &ClusterState, me: NodeId, primary_report: Option<&NodeReport>) -> bool {
+    let Some(switchover) = &state.switchover else {
+        return false;
+    };
+    // Afterward, the old primary replaces only one synchronous standby. If commits wait for more, the other members
+    // are needed too.
+    let needs_several_standbys = state.sync_rule().is_some_and(|rule| rule.k > 1);
+    let changes_primary = switchover.to != switchover.from;
+    let must_confirm = changes_primary && needs_several_standbys && is_synchronous(state, me);
+    if switchover.to != me && !must_confirm {
+        return false;
+    }
     // The first checkpoint can take minutes, so let queries run until it has finished.
-    let checkpointed = primary_report
-        .and_then(|report| report.preparation.as_ref())
-        .is_some_and(|preparation| !preparation.checkpointing);
-    (switchover.phase == SwitchoverPhase::Stopping || checkpointed).then_some(ReplayUrgency::SwitchoverWaits)
+    let preparation = primary_report.and_then(|report| report.preparation.as_ref());
+    let has_checkpointed = preparation.is_some_and(|preparation| !preparation.checkpointing);
+    switchover.phase == SwitchoverPhase::Stopping || has_checkpointed
+}
+
+fn can_change_primary(state: &ClusterState) -> bool {
+    !state.is_standby_cluster() && state.restores.running.is_none()
+}
+
+/// Returns whether `node` is among the standbys of which `k` must confirm each commit.
+fn is_synchronous(state: &ClusterState, node: NodeId) -> bool {
+    state
+        .sync_rule()
+        .is_some_and(|rule| rule.k > 0 && rule.members.contains(&node))
 }

@@ -267,7 +267,10 @@ fn decide_for_running_standby(
     }
     let is_leader = leader == view.me;
     // The leader records the system identifier if the cluster has none yet. The caller sets the command's time.
-    if let (true, None, Some(system_id)) = (is_leader, view.state.system_id, view.pg.system_id()) {
+    if is_leader
+        && view.state.system_id.is_none()
+        && let Some(system_id) = view.pg.system_id()
+    {
         let command = Command::AdoptSystem {
             node: view.me,
             system_id,
@@ -282,18 +285,30 @@ fn decide_for_running_standby(
     if is_streaming || standby.upstream.is_none() {
         return Decision::idle("streaming");
     }
-    let waited = view.without_stream_for();
+
     let upstream_name = match is_leader {
         true => format!("{}:{}", source_upstream.host, source_upstream.port),
         false => view.state.name_of(leader),
     };
+    restore_streaming(view, standby, source_upstream, &upstream_name)
+}
+
+/// Decides for a standby that does not stream from `upstream_name`: rewinds it after a delay if it has diverged, and
+/// otherwise chooses the remedy for the cause.
+fn restore_streaming(
+    view: &NodeView<'_>,
+    standby: &StandbyView,
+    source_upstream: &Upstream,
+    upstream_name: &str,
+) -> Decision<NodeAction> {
+    let waited = view.without_stream_for();
     // `answer` is the result of the agent's test connection to the upstream.
     let answer = view
         .pg
         .not_streaming
         .as_ref()
         .and_then(|found| found.answer.as_ref());
-    // The standby does not stream. If it has diverged from its upstream, rewind it after a delay.
+
     if let Some(UpstreamAnswer::Diverged { at }) = answer {
         let epoch = view.state.epoch;
         let reason = check::STANDBY_IS_ON_THE_LINE.waiting(format!(
@@ -309,22 +324,35 @@ fn decide_for_running_standby(
             false => Decision::wait("not-streaming", reason),
         };
     }
-    // The standby may aim at a timeline that the source has abandoned since. It then streams no other.
-    let mut timelines = view.pg.timeline_marks.iter().flat_map(|marks| marks.keys());
-    let aims_at_later_timeline = timelines.any(|timeline| *timeline > standby.position.timeline);
-    let wait_event = view
-        .pg
-        .not_streaming
-        .as_ref()
-        .and_then(|it| it.replay_wait_event.as_deref());
-    let could_stream =
-        answer == Some(&UpstreamAnswer::Streams) && waits_for_wal(wait_event) && !standby.replay_paused;
-    if aims_at_later_timeline && could_stream && waited > REWIND_DELAY && view.state.pause.is_none() {
+    if is_stuck_on_later_timeline(view, standby) && waited > REWIND_DELAY && view.state.pause.is_none() {
         return Decision::execute("forget-later-timelines", NodeAction::ForgetLaterTimelines);
     }
-    // For any other cause, apply the remedy once the problem has persisted. `None` skips the comparison with the
-    // upstream's version, and `reason.found` is the description of the problem.
-    match not_streaming::remedy_for_upstream(view, &upstream_name, None) {
+    apply_remedy(view, source_upstream, upstream_name).polling(view.poll_for_stream())
+}
+
+/// Returns whether the standby could stream, but aims at a timeline that the source may have abandoned since. It then
+/// streams no other.
+fn is_stuck_on_later_timeline(view: &NodeView<'_>, standby: &StandbyView) -> bool {
+    let Some(diagnosis) = &view.pg.not_streaming else {
+        return false;
+    };
+    let could_stream = diagnosis.answer == Some(UpstreamAnswer::Streams)
+        && waits_for_wal(diagnosis.replay_wait_event.as_deref())
+        && !standby.replay_paused;
+    let mut timelines = view.pg.timeline_marks.iter().flat_map(|marks| marks.keys());
+    could_stream && timelines.any(|timeline| *timeline > standby.position.timeline)
+}
+
+/// Applies the remedy for the diagnosed cause once the problem has persisted, and waits until then.
+fn apply_remedy(
+    view: &NodeView<'_>,
+    source_upstream: &Upstream,
+    upstream_name: &str,
+) -> Decision<NodeAction> {
+    let waited = view.without_stream_for();
+    // The upstream's version is unknown, so it is not compared.
+    let upstream_version = None;
+    match not_streaming::remedy_for_upstream(view, upstream_name, upstream_version) {
         Some(Remedy::Restart(reason)) if waited > REMEDY_DELAY => {
             Decision::execute("restart-to-stream", NodeAction::Stop).with_reason(reason)
         }
@@ -343,5 +371,4 @@ fn decide_for_running_standby(
             ),
         ),
     }
-    .polling(view.poll_for_stream())
 }

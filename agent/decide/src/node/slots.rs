@@ -17,15 +17,18 @@ const ANNOUNCEMENT: Duration = Duration::from_secs(1);
 /// Restarts the standby if copies are ready. Standbys restart one at a time, and only while commits do not depend on
 /// them, unless no other standby could replace them.
 pub(super) fn restart_to_load_slots(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+    if view.state.switchover.is_some() {
+        return None;
+    }
     let missing = &view.pg.missing_slots;
     let is_synchronous = view
         .state
         .sync_rule()
         .is_some_and(|rule| rule.members.contains(&view.me));
-    if missing.has_obsolete_copies && !is_synchronous && view.state.switchover.is_none() {
+    if missing.has_obsolete_copies && !is_synchronous {
         return Some(Decision::execute("restart-to-drop-slots", NodeAction::Stop));
     }
-    if missing.is_none() || !missing.at_start || view.state.switchover.is_some() {
+    if missing.is_none() || !missing.at_start {
         return None;
     }
     let reason = check::LOGICAL_SLOTS_ARE_KEPT.waiting(
@@ -36,21 +39,24 @@ pub(super) fn restart_to_load_slots(view: &NodeView<'_>) -> Option<Decision<Node
         "No action is needed. The standby restarts with copies of the slots when synchronous commits do \
          not depend on it.",
     );
-    let goes_first = |other: &NodeReport| {
-        let needs_restart = other.pg.as_ref().is_some_and(|pg| pg.missing_slots.at_start);
-        needs_restart && other.node < view.me
-    };
+
+    if is_next_to_restart(view) && view.commits_continue_without_me() {
+        return Some(Decision::execute("start-with-logical-slots", NodeAction::Stop).with_reason(reason));
+    }
+    Some(Decision::wait("streaming", reason))
+}
+
+/// Returns whether this standby has announced its restart, and no node with a lower ID needs one too.
+fn is_next_to_restart(view: &NodeView<'_>) -> bool {
     let is_announced = view
         .memory
         .slots_ready_since
         .is_some_and(|since| view.now.since(since) >= ANNOUNCEMENT);
-    let must_wait = !is_announced
-        || view.peers.iter().any(|other| goes_first(other))
-        || !view.commits_continue_without_me();
-    Some(match must_wait {
-        true => Decision::wait("streaming", reason),
-        false => Decision::execute("start-with-logical-slots", NodeAction::Stop).with_reason(reason),
-    })
+    let goes_first = |other: &NodeReport| {
+        let needs_restart = other.pg.as_ref().is_some_and(|pg| pg.missing_slots.at_start);
+        needs_restart && other.node < view.me
+    };
+    is_announced && !view.peers.iter().any(|other| goes_first(other))
 }
 
 impl NodeView<'_> {
@@ -64,7 +70,7 @@ impl NodeView<'_> {
         else {
             return true;
         };
-        let others = rule.members.len() - 1;
+        let needs_every_member = rule.members.len() <= rule.k as usize;
         let pg = self.holder.as_ref().and_then(|report| report.pg.as_ref());
         let Some(Server::Primary(primary)) = pg.map(|pg| &pg.server) else {
             return false;
@@ -78,6 +84,6 @@ impl NodeView<'_> {
                 streaming.remove(&peer.node);
             }
         }
-        others < rule.k as usize || streaming.len() >= rule.k as usize
+        needs_every_member || streaming.len() >= rule.k as usize
     }
 }

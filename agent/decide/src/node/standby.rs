@@ -42,16 +42,9 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
     // A restart needs no session, so it also applies to a server that the agent cannot query.
     let restart_if_due = || restarts::restart_if_due(view).filter(|_| !pledged);
     match &view.pg.server {
-        // A writable server here belongs to an earlier epoch at best, so it is fenced (killed) for the previous one.
         Server::Primary(_) => Decision::execute(
             "writable-without-the-epoch",
-            NodeAction::Fence {
-                epoch: agent_core::ids::Epoch(epoch.0.saturating_sub(1)),
-                why: format!(
-                    "node \"{}\" is the lease holder of epoch {epoch}",
-                    view.state.name_of(holder)
-                ),
-            },
+            fence_former_primary(view, holder, None),
         ),
         Server::NoData => copy_source::decide(view, holder),
         Server::Down => start_or_repair(view, holder, pledged),
@@ -59,35 +52,44 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
             later_timelines::decide(view, standby).unwrap_or_else(|| stay_disconnected(view))
         }
         Server::Standby(standby) => restart_if_due().unwrap_or_else(|| follow(view, holder, standby)),
-        Server::Starting { .. } if refuses_while_writable(view) => Decision::execute(
-            "writable-without-the-epoch",
-            NodeAction::Fence {
-                epoch: agent_core::ids::Epoch(epoch.0.saturating_sub(1)),
-                why: format!(
-                    "PostgreSQL is not in recovery, and node \"{}\" is the lease holder of epoch {epoch}",
-                    view.state.name_of(holder)
-                ),
-            },
-        ),
+        Server::Starting { .. } if refuses_while_writable(view) => {
+            let symptom = Some("PostgreSQL is not in recovery");
+            Decision::execute(
+                "writable-without-the-epoch",
+                fence_former_primary(view, holder, symptom),
+            )
+        }
         Server::Starting { phase } => {
             restart_if_due().unwrap_or_else(|| startup::decide(view, holder, *phase, pledged))
         }
         // An earlier agent left a hung primary that it could not kill.
-        Server::Unresponsive { .. } if was_writable(view) && unhealthy::is_hung(view) => Decision::execute(
-            "hung-without-the-epoch",
-            NodeAction::Fence {
-                epoch: agent_core::ids::Epoch(epoch.0.saturating_sub(1)),
-                why: format!(
-                    "PostgreSQL is not responding, and node \"{}\" is the lease holder of epoch {epoch}",
-                    view.state.name_of(holder)
-                ),
-            },
-        ),
+        Server::Unresponsive { .. } if was_writable(view) && unhealthy::is_hung(view) => {
+            let symptom = Some("PostgreSQL is not responding");
+            Decision::execute(
+                "hung-without-the-epoch",
+                fence_former_primary(view, holder, symptom),
+            )
+        }
         Server::Unresponsive { why } => restart_if_due().unwrap_or_else(|| wait_for_response(view, why)),
         Server::Unusable { .. } | Server::Busy { .. } => {
             Decision::idle("server-not-free").polling(Poll::Fast)
         }
     }
+}
+
+/// Kills a server that may be writable. It belongs to an earlier epoch at best, so it is fenced for the previous one.
+fn fence_former_primary(view: &NodeView<'_>, holder: NodeId, symptom: Option<&str>) -> NodeAction {
+    let current = view.state.epoch;
+    let cause = format!(
+        "node \"{}\" is the lease holder of epoch {current}",
+        view.state.name_of(holder)
+    );
+    let why = match symptom {
+        Some(symptom) => format!("{symptom}, and {cause}"),
+        None => cause,
+    };
+    let epoch = agent_core::ids::Epoch(current.0.saturating_sub(1));
+    NodeAction::Fence { epoch, why }
 }
 
 fn wait_for_response(view: &NodeView<'_>, why: &str) -> Decision<NodeAction> {
@@ -153,69 +155,76 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
             None => decision,
         };
     }
-    let last_error = || {
-        view.pg
-            .last_error
-            .clone()
-            .unwrap_or_else(|| "see the agent's log".to_owned())
-    };
-    if view.memory.rewind_incomplete {
-        let why = format!(
-            "an incomplete pg_rewind left the data directory inconsistent: {}",
-            last_error()
-        );
+    if let Some(why) = rewind_failure(view) {
         return reinitialize(view, holder, &why);
     }
-    if view.memory.rewind_failed == Some(epoch) {
-        let why = format!(
-            "the data directory diverged from the primary's timeline history and could not be rewound: {}",
-            last_error()
-        );
-        return reinitialize(view, holder, &why);
+    // A pledged node must keep its data unchanged, so that its reported position stays valid.
+    if pledged && view.memory.needs_wal {
+        return wait_for_next_epoch(view);
+    }
+    if pledged {
+        return start_to_compare(view);
     }
     // Rewound or restored data must first get the WAL that makes it consistent.
     if view.memory.needs_wal {
-        return match missing_wal_source(view, holder) {
-            _ if pledged => wait_for_next_epoch(view),
-            MissingWalSource::From(conf) => {
-                Decision::execute("start-to-complete", NodeAction::Start { conf: *conf })
-            }
-            MissingWalSource::Never if view.pg.diverged.is_some() => reinitialize(
-                view,
-                holder,
-                "the server was made writable outside pgctl, and pg_rewind did not undo its changes",
-            ),
-            MissingWalSource::Never => reinitialize(
-                view,
-                holder,
-                "the data directory needs WAL that was lost with the previous primary",
-            ),
-            MissingWalSource::Undetermined => wait_for_history(view, holder),
-        };
+        return start_to_fetch_missing_wal(view, holder);
     }
     // `pg.diverged` marks data that was written to while this node was not the chosen primary.
-    if view.pg.diverged.is_some() && !pledged && !can_be_rewound(view) {
+    if view.pg.diverged.is_some() && !can_be_rewound(view) {
         let why = "the server was made writable outside pgctl, on a timeline ID that the cluster also uses";
         return reinitialize(view, holder, why);
     }
-    // A pledged node must keep its data unchanged, so that its reported position stays valid.
-    if (view.memory.diverged == Some(epoch) || view.pg.diverged.is_some()) && !pledged {
+    if view.memory.diverged == Some(epoch) || view.pg.diverged.is_some() {
         return rewind(view, holder);
     }
-    if let Some(conf) = conf_for_stalled_recovery(view, holder).filter(|_| !pledged) {
+    if let Some(conf) = conf_for_stalled_recovery(view, holder) {
         return Decision::execute("start-to-complete", NodeAction::Start { conf });
     }
-    // Follow the primary if the data is known to be compatible. Otherwise, start without an upstream to find out.
+    let is_known_compatible = view.memory.lineage == Some(epoch);
     match view.standby_conf(holder) {
-        Some(conf) if !pledged && view.memory.lineage == Some(epoch) => {
+        Some(conf) if is_known_compatible => {
             Decision::execute("start-and-follow", NodeAction::Start { conf })
         }
-        _ => Decision::execute(
-            "start-to-compare",
-            NodeAction::Start {
-                conf: view.without_upstream(),
-            },
+        _ => start_to_compare(view),
+    }
+}
+
+/// Starts the server without an upstream, to find out whether its data is compatible with the primary's.
+fn start_to_compare(view: &NodeView<'_>) -> Decision<NodeAction> {
+    let conf = view.without_upstream();
+    Decision::execute("start-to-compare", NodeAction::Start { conf })
+}
+
+/// Describes the incomplete or repeatedly failed rewind after which the node must be reinitialized, if there was one.
+fn rewind_failure(view: &NodeView<'_>) -> Option<String> {
+    let problem = if view.memory.rewind_incomplete {
+        "an incomplete pg_rewind left the data directory inconsistent"
+    } else if view.memory.rewind_failed == Some(view.state.epoch) {
+        "the data directory diverged from the primary's timeline history and could not be rewound"
+    } else {
+        return None;
+    };
+    let error = view.pg.last_error.as_deref().unwrap_or("see the agent's log");
+    Some(format!("{problem}: {error}"))
+}
+
+/// Starts an inconsistent server with an upstream that has the WAL it needs, or reinitializes it if there is none.
+fn start_to_fetch_missing_wal(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
+    match missing_wal_source(view, holder) {
+        MissingWalSource::From(conf) => {
+            Decision::execute("start-to-complete", NodeAction::Start { conf: *conf })
+        }
+        MissingWalSource::Never if view.pg.diverged.is_some() => reinitialize(
+            view,
+            holder,
+            "the server was made writable outside pgctl, and pg_rewind did not undo its changes",
         ),
+        MissingWalSource::Never => reinitialize(
+            view,
+            holder,
+            "the data directory needs WAL that was lost with the previous primary",
+        ),
+        MissingWalSource::Undetermined => wait_for_history(view, holder),
     }
 }
 

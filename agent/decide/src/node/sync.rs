@@ -21,6 +21,7 @@ use agent_core::cluster::{Command, Replica, SyncMode, SyncRule};
 use agent_core::ids::{DataId, NodeId};
 use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::{PrimaryView, StandbyConnection};
+use pg_formats::Lsn;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -39,7 +40,10 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
     // rule is chosen, but not in step 3, where every connected WAL sender must confirm the marker.
     let mut responding = connected.clone();
     responding.retain(|replica, _| !view.memory.standby_liveness.silent.contains(&replica.node));
-    let (desired, wake_at) = desired_rule(view, primary, &responding, current);
+    let DesiredRule {
+        rule: desired,
+        wake_at,
+    } = desired_rule(view, primary, &responding, current);
     // Step 1: begin a change. One in progress is superseded only if too few of its members respond to complete it.
     // `after` names the rule that is being replaced, and `WallTime(0)` is a placeholder that the caller fills in.
     let cannot_complete = responding
@@ -61,29 +65,37 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
     if !view.state.has_multiple_sync_rules() {
         return with_wake(Decision::idle("primary-serves"), wake_at);
     }
-    // Step 2: write the marker for the new rule.
-    let Some((marked_rule, marker_lsn)) = view.memory.sync_mark.as_ref().filter(|(rule, _)| rule == current)
-    else {
-        // After a rule with `k = 0`, commits wait only once the checkpointer has seen the change too.
-        let from_zero = view.state.sync.iter().any(|rule| rule.k == 0);
-        return Decision::execute(
-            "mark-the-wal",
-            NodeAction::MarkSync {
-                rule: current.clone(),
-                from_zero,
-            },
-        );
-    };
-    // Step 3: drop the old rule once the standbys have confirmed the marker.
+    let marker = view.memory.sync_mark.as_ref().filter(|(rule, _)| rule == current);
+    match marker {
+        None => write_marker(view, current),
+        Some((_, marker_lsn)) => complete_change(view, current, *marker_lsn, &connected, wake_at),
+    }
+}
+
+/// Step 2: writes the marker for the new `rule`.
+fn write_marker(view: &NodeView<'_>, rule: &SyncRule) -> Decision<NodeAction> {
+    // After a rule with `k = 0`, commits wait only once the checkpointer has seen the change too.
+    let from_zero = view.state.sync.iter().any(|recorded| recorded.k == 0);
+    let rule = rule.clone();
+    Decision::execute("mark-the-wal", NodeAction::MarkSync { rule, from_zero })
+}
+
+/// Step 3: drops the old rule once the standbys have confirmed the marker of `marked_rule`, and waits until then.
+fn complete_change(
+    view: &NodeView<'_>,
+    marked_rule: &SyncRule,
+    marker_lsn: Lsn,
+    connected: &BTreeMap<Replica, &StandbyConnection>,
+    wake_at: Option<MonoTime>,
+) -> Decision<NodeAction> {
     let confirmed: BTreeSet<Replica> = connected
         .iter()
-        .filter(|(_, standby)| standby.flush >= *marker_lsn)
+        .filter(|(_, standby)| standby.flush >= marker_lsn)
         .map(|(replica, _)| *replica)
         .collect();
     let all_confirmed = connected.keys().all(|replica| confirmed.contains(replica));
-    if all_confirmed
-        && marked_rule.quorum().members.intersection(&confirmed).count() >= marked_rule.k as usize
-    {
+    let confirming_members = marked_rule.quorum().members.intersection(&confirmed).count();
+    if all_confirmed && confirming_members >= marked_rule.k as usize {
         return Decision::execute(
             "synchronous-set-changed",
             NodeAction::Propose(Command::SyncDone {
@@ -132,100 +144,129 @@ fn connections<'a>(
         .collect()
 }
 
-/// Returns the rule that the cluster should have now, and the time at which the next absent standby times out.
-///
-/// The rule lists the connected standbys that have caught up, and the absent members whose timeout has not expired.
+/// The rule that the cluster should have now.
+struct DesiredRule {
+    rule: SyncRule,
+    /// When the next absent member times out.
+    wake_at: Option<MonoTime>,
+}
+
+/// The standbys that a rule may list, each with the ID of its data directory.
+type Candidates = BTreeMap<NodeId, Option<DataId>>;
+
+/// Lists the connected standbys that have caught up, and the absent members whose timeout has not expired.
 fn desired_rule(
     view: &NodeView<'_>,
     primary: &PrimaryView,
     connected: &BTreeMap<Replica, &StandbyConnection>,
     current: &SyncRule,
-) -> (SyncRule, Option<MonoTime>) {
-    let settings = &view.state.settings;
-    // Start from a rule that waits for no standby, and keeps only the ID of the primary's own data directory.
-    let without_standbys = SyncRule {
-        epoch: view.state.epoch,
-        primary: view.me,
-        k: 0,
-        members: BTreeSet::new(),
-        data: current
-            .data
-            .iter()
-            .filter(|(node, _)| **node == view.me)
-            .map(|(node, data)| (*node, *data))
-            .collect(),
-    };
-    if settings.sync_mode == SyncMode::Async {
-        return (without_standbys, None);
+) -> DesiredRule {
+    let mut rule = rule_without_standbys(view, current);
+    let mode = view.state.settings.sync_mode;
+    if mode == SyncMode::Async {
+        return DesiredRule { rule, wake_at: None };
     }
-    // List the connected standbys. One that is already a member stays regardless of its lag.
-    let is_caught_up = |replica: &Replica, standby: &StandbyConnection| {
-        current.lists(*replica) || primary.position.lsn.bytes_since(standby.flush) <= MAX_JOIN_LAG
-    };
-    let mut candidates: BTreeMap<NodeId, Option<DataId>> = connected
-        .iter()
-        .filter(|(replica, standby)| is_caught_up(replica, standby) && !is_excluded(view, replica.node))
-        .map(|(replica, _)| (replica.node, replica.data))
-        .collect();
-    let k = view.state.required_standbys();
-    let has_enough_standbys = candidates.len() >= k as usize;
-    // If removing an absent member would leave too few standbys, a different timeout applies. A new primary waits at
-    // least `MIN_FOLLOW_WAIT_MS`. It is new while no `promotion` is recorded for the current epoch (its numbered
-    // term), which means that it has not accepted writes yet.
-    let timeout = Duration::from_millis(if has_enough_standbys {
-        settings.sync_remove_after_ms
-    } else if view
-        .state
-        .promotion
-        .as_ref()
-        .is_none_or(|promotion| promotion.epoch != view.state.epoch)
-    {
-        settings.sync_degrade_after_ms.max(MIN_FOLLOW_WAIT_MS)
-    } else {
-        settings.sync_degrade_after_ms
-    });
-    // Keep each absent member until its timeout expires. Strict mode keeps it for as long as too few others remain.
-    let mut wake_at: Option<MonoTime> = None;
-    let absent: Vec<Replica> = current
-        .quorum()
-        .members
-        .into_iter()
-        .filter(|member| !candidates.contains_key(&member.node))
-        .collect();
-    for Replica { node, data } in absent {
-        let must_leave = is_excluded(view, node) || !view.state.members.contains_key(&node);
-        let gone_since = view.memory.absent_since.get(&node).copied().unwrap_or(view.now);
-        let is_dropped = must_leave || view.now.since(gone_since) >= timeout;
-        if !is_dropped || (settings.sync_mode == SyncMode::Strict && !has_enough_standbys) {
-            candidates.insert(node, data);
-        }
-        if !is_dropped {
-            let at = gone_since.plus(timeout);
-            wake_at = Some(wake_at.map_or(at, |earlier| earlier.min(at)));
-        }
-    }
+
+    let mut candidates = caught_up_standbys(view, primary, connected, current);
+    let wake_at = keep_absent_members(view, current, &mut candidates);
+
     // Narrow the list to the preferred standbys, by site and by eligibility for promotion.
-    let mut members: BTreeSet<NodeId> = candidates.keys().copied().collect();
-    view.state.prefer_standbys(view.me, &mut members);
-    prefer_standbys_that_can_pledge(view, connected, current, &mut members);
-    candidates.retain(|node, _| members.contains(node));
-    // Only strict mode requires more standbys than are listed.
-    let k = match settings.sync_mode {
-        SyncMode::Strict => k,
-        _ => k.min(u32::try_from(candidates.len()).unwrap_or(u32::MAX)),
-    };
-    // Build the rule from `k`, the members and the IDs of their data directories.
-    let mut rule = SyncRule {
-        k,
-        ..without_standbys
-    };
-    rule.members = members;
+    rule.members = candidates.keys().copied().collect();
+    view.state.prefer_standbys(view.me, &mut rule.members);
+    prefer_standbys_that_can_pledge(view, connected, current, &mut rule.members);
+    candidates.retain(|node, _| rule.members.contains(node));
     rule.data.extend(
         candidates
             .iter()
             .filter_map(|(node, data)| Some((*node, (*data)?))),
     );
-    (rule, wake_at)
+
+    // Only strict mode requires more standbys than are listed.
+    let required = view.state.required_standbys();
+    rule.k = match mode {
+        SyncMode::Strict => required,
+        _ => required.min(u32::try_from(candidates.len()).unwrap_or(u32::MAX)),
+    };
+    DesiredRule { rule, wake_at }
+}
+
+/// Returns a rule that waits for no standby, and keeps only the ID of the primary's own data directory.
+fn rule_without_standbys(view: &NodeView<'_>, current: &SyncRule) -> SyncRule {
+    let mut data = current.data.clone();
+    data.retain(|node, _| *node == view.me);
+    SyncRule {
+        epoch: view.state.epoch,
+        primary: view.me,
+        k: 0,
+        members: BTreeSet::new(),
+        data,
+    }
+}
+
+/// Returns the connected standbys that may be listed. One that is already a member stays regardless of its lag.
+fn caught_up_standbys(
+    view: &NodeView<'_>,
+    primary: &PrimaryView,
+    connected: &BTreeMap<Replica, &StandbyConnection>,
+    current: &SyncRule,
+) -> Candidates {
+    let mut candidates = Candidates::new();
+    for (replica, standby) in connected {
+        let is_caught_up =
+            current.lists(*replica) || primary.position.lsn.bytes_since(standby.flush) <= MAX_JOIN_LAG;
+        if is_caught_up && !is_excluded(view, replica.node) {
+            candidates.insert(replica.node, replica.data);
+        }
+    }
+    candidates
+}
+
+/// Adds each absent member to `candidates` until its timeout expires. Strict mode keeps it for as long as too few
+/// others remain. Returns when the next timeout expires.
+fn keep_absent_members(
+    view: &NodeView<'_>,
+    current: &SyncRule,
+    candidates: &mut Candidates,
+) -> Option<MonoTime> {
+    let settings = &view.state.settings;
+    let has_enough_standbys = candidates.len() >= view.state.required_standbys() as usize;
+    let keeps_all = settings.sync_mode == SyncMode::Strict && !has_enough_standbys;
+    let timeout = if has_enough_standbys {
+        Duration::from_millis(settings.sync_remove_after_ms)
+    } else {
+        degrade_timeout(view)
+    };
+
+    let mut absent = current.quorum().members;
+    absent.retain(|member| !candidates.contains_key(&member.node));
+    let mut expirations = Vec::new();
+    for Replica { node, data } in absent {
+        let must_leave = is_excluded(view, node) || !view.state.members.contains_key(&node);
+        let gone_since = view.memory.absent_since.get(&node).copied().unwrap_or(view.now);
+        let is_awaited = !must_leave && view.now.since(gone_since) < timeout;
+        if is_awaited {
+            expirations.push(gone_since.plus(timeout));
+        }
+        if is_awaited || keeps_all {
+            candidates.insert(node, data);
+        }
+    }
+    expirations.into_iter().min()
+}
+
+/// Returns the timeout for an absent member whose removal would leave too few standbys. A primary that has not accepted
+/// writes yet waits at least `MIN_FOLLOW_WAIT_MS`.
+fn degrade_timeout(view: &NodeView<'_>) -> Duration {
+    let configured_ms = view.state.settings.sync_degrade_after_ms;
+    let has_accepted_writes = view
+        .state
+        .promotion
+        .is_some_and(|promotion| promotion.epoch == view.state.epoch);
+    if has_accepted_writes {
+        Duration::from_millis(configured_ms)
+    } else {
+        Duration::from_millis(configured_ms.max(MIN_FOLLOW_WAIT_MS))
+    }
 }
 
 /// Removes the standbys that stream but report no position, if enough others do both. A failover could not prove that

@@ -9,6 +9,9 @@
 //!   new state does not compile without an answer.
 //! * An operator's request applies in every state, and needs no session on the server.
 //! * A server that may be serving clients is never stopped merely because the agent cannot observe it.
+//!
+//! The *lease* is the time-limited permission to be primary during one numbered *epoch*. The *lease holder* is the node
+//! that the cluster has chosen for that epoch, in a log entry called the *grant*.
 
 use super::stall::STEP_STALL_TIMEOUT;
 use super::successor::{NoSuccessor, successor};
@@ -173,54 +176,57 @@ fn requested_release(view: &NodeView<'_>) -> Option<Tenure> {
 
 /// Stops the primary for a procedure. The shutdown has its own timeout, so the health probes do not interrupt it.
 fn planned_stop(view: &NodeView<'_>, operation: Option<&str>) -> Option<Tenure> {
-    let state = &view.state;
     let is_switchover =
-        state.is_stopped_by_switchover(view.me) && restarts::completed_restart(view).is_none();
-    let (rule, why) = if state.restores.running.is_some() {
-        (
-            "stop-the-primary",
-            "the cluster is stopped for an in-place restore",
-        )
-    } else if state
-        .following
-        .as_ref()
-        .is_some_and(|it| it.phase == SitePhase::Stopping)
-    {
-        (
-            "stop-the-primary",
-            "the cluster is stopped to become a standby cluster",
-        )
-    } else if state.stopped_by_upgrade().is_some() {
-        ("stop-the-primary", "the cluster is stopped for a major upgrade")
-    } else if is_switchover && view.has_lease() {
-        (SWITCHOVER_RULE, "the primary is stopped for a switchover")
-    } else {
-        return None;
+        view.state.is_stopped_by_switchover(view.me) && restarts::completed_restart(view).is_none();
+    let (rule, why) = match cluster_stop_reason(view) {
+        Some(why) => ("stop-the-primary", why),
+        None if is_switchover && view.has_lease() => {
+            (SWITCHOVER_RULE, "the primary is stopped for a switchover")
+        }
+        None => return None,
     };
     if let Some(operation) = operation {
         return Some(step(operation));
     }
+
+    let can_shut_down = match &view.pg.server {
+        Server::Primary(primary) => !is_switchover || primary.position.timeline >= view.state.timeline,
+        Server::Starting { .. } | Server::Unresponsive { .. } => is_switchover,
+        Server::Standby(_) | Server::Busy { .. } => false,
+        Server::NoData | Server::Unusable { .. } | Server::Down => false,
+    };
     // A clean shutdown reports the end of WAL from the data directory, so that must be the cluster's.
-    let can_shut_down = view.foreign_system_id().is_none()
-        && match &view.pg.server {
-            Server::Primary(primary) => !is_switchover || primary.position.timeline >= state.timeline,
-            Server::Starting { .. } | Server::Unresponsive { .. } => is_switchover,
-            Server::Standby(_) | Server::Busy { .. } => false,
-            Server::NoData | Server::Unusable { .. } | Server::Down => false,
-        };
-    // Only a server that is known to be this epoch's primary may start as one again.
-    let is_known_primary = matches!(view.pg.server, Server::Primary(_))
-        && state.promotion.is_some()
-        && state.was_granted_with(view.pg.data)
-        && !view.data_is_damaged();
-    let in_place = state.restart_in_place(view.me);
-    Some(
-        match in_place.filter(|_| rule == SWITCHOVER_RULE && is_known_primary) {
-            _ if !can_shut_down => release("end-the-epoch", why),
-            Some(switchover) => Tenure::Restart(switchover.request.clone()),
-            None => Tenure::ShutDown { rule, why },
-        },
-    )
+    let has_cluster_data = view.foreign_system_id().is_none();
+    Some(match view.state.restart_in_place(view.me) {
+        _ if !can_shut_down || !has_cluster_data => release("end-the-epoch", why),
+        Some(switchover) if rule == SWITCHOVER_RULE && is_known_primary(view) => {
+            Tenure::Restart(switchover.request.clone())
+        }
+        _ => Tenure::ShutDown { rule, why },
+    })
+}
+
+/// Describes the procedure that stops the whole cluster, if there is one.
+fn cluster_stop_reason(view: &NodeView<'_>) -> Option<&'static str> {
+    let state = &view.state;
+    let site_phase = state.following.as_ref().map(|following| following.phase);
+    if state.restores.running.is_some() {
+        Some("the cluster is stopped for an in-place restore")
+    } else if site_phase == Some(SitePhase::Stopping) {
+        Some("the cluster is stopped to become a standby cluster")
+    } else if state.stopped_by_upgrade().is_some() {
+        Some("the cluster is stopped for a major upgrade")
+    } else {
+        None
+    }
+}
+
+/// Returns whether the server is known to be this epoch's primary. Only then may it start as one again.
+fn is_known_primary(view: &NodeView<'_>) -> bool {
+    matches!(view.pg.server, Server::Primary(_))
+        && view.state.promotion.is_some()
+        && view.state.was_granted_with(view.pg.data)
+        && !view.data_is_damaged()
 }
 
 /// Acts on evidence from the probes that the server serves no client.

@@ -1,6 +1,11 @@
-//! Decides on the background work that accompanies the node's actions.
+//! Decides on the background work that accompanies the node's actions: the checkpoint after a promotion, the state of
+//! the packet filter, and the physical replication slots.
+//!
+//! The packet filter, or *kernel lease*, blocks a primary's clients when its lease (the time-limited permission to be
+//! primary) expires. `state.holder` is the node that was chosen as primary.
 
 use super::NodeView;
+use agent_core::ids::NodeId;
 use agent_core::view::{PgObservation, Server};
 use pg_formats::Lsn;
 use std::collections::BTreeMap;
@@ -27,49 +32,71 @@ pub struct Upkeep {
 impl NodeView<'_> {
     #[must_use]
     pub fn upkeep(&self) -> Upkeep {
-        let (state, memory) = (&self.state, &self.memory);
         let is_standby = matches!(self.pg.server, Server::Standby(_));
-        let primary = match &self.pg.server {
-            Server::Primary(primary) => Some(primary),
-            _ => None,
-        };
-        let lacks_checkpoint = primary
-            .zip(self.pg.control)
-            .is_some_and(|(primary, control)| control.timeline < primary.position.timeline);
-        let has_yielded = memory.client_gate_epoch == Some(state.epoch)
-            || memory
-                .primary_since
-                .is_some_and(|since| self.now.since(since) >= CHECKPOINT_DELAY);
-        let must_be_readable = (state.restores.running.is_some() && memory.restored.is_some())
-            || state.holder.is_some_and(|holder| holder != self.me)
-            || state.is_standby_cluster();
+        let is_primary = matches!(self.pg.server, Server::Primary(_));
         Upkeep {
-            checkpoint: lacks_checkpoint && has_yielded && self.has_lease(),
-            disarm_kernel_lease: is_standby && must_be_readable,
+            checkpoint: self.promotion_checkpoint_is_due(),
+            disarm_kernel_lease: is_standby && self.must_be_readable(),
             close_port: self.closes_port(),
-            mark_consistent: memory.needs_wal && (is_standby || primary.is_some()),
+            mark_consistent: self.memory.needs_wal && (is_standby || is_primary),
         }
+    }
+
+    /// Returns whether this primary's control file has the old timeline, and its first commit has had time to complete.
+    fn promotion_checkpoint_is_due(&self) -> bool {
+        let Server::Primary(primary) = &self.pg.server else {
+            return false;
+        };
+        let lacks_checkpoint = self
+            .pg
+            .control
+            .is_some_and(|control| control.timeline < primary.position.timeline);
+        let has_committed = self.memory.client_gate_epoch == Some(self.state.epoch);
+        let has_waited = self
+            .memory
+            .primary_since
+            .is_some_and(|since| self.now.since(since) >= CHECKPOINT_DELAY);
+        lacks_checkpoint && self.has_lease() && (has_committed || has_waited)
+    }
+
+    /// Returns whether a standby on this node is meant to serve queries, and not to be promoted.
+    fn must_be_readable(&self) -> bool {
+        let has_restored_data = self.state.restores.running.is_some() && self.memory.restored.is_some();
+        let has_other_primary = self.state.holder.is_some_and(|holder| holder != self.me);
+        has_restored_data || has_other_primary || self.state.is_standby_cluster()
     }
 
     /// Returns the physical slots that the server should have, each with the LSN to which it may be advanced. There is
     /// one for each other data node, so that every node's WAL is retained whichever becomes primary.
     #[must_use]
     pub fn wanted_slots(&self) -> BTreeMap<String, Option<Lsn>> {
-        let state = &self.state;
+        let others = self.state.data_members().filter(|(node, _)| *node != self.me);
+        others
+            .map(|(node, _)| (self.state.slot_name(node), self.slot_position(node)))
+            .collect()
+    }
+
+    /// Returns the LSN to which the slot for `node` may be advanced, or `None` if it must stay where it is.
+    fn slot_position(&self, node: NodeId) -> Option<Lsn> {
+        let report = self.peers.iter().find(|report| report.node == node)?;
+        let pg = report.pg.as_ref()?;
         // The primary retains WAL for any node that may have diverged. A node that streams on the current timeline,
         // even through another standby, has not.
-        let may_advance = |pg: &&PgObservation| {
-            state.holder != Some(self.me)
-                || matches!(&pg.server, Server::Standby(standby) if standby.position.timeline == state.timeline
-                    && standby.receiver.as_ref().is_some_and(|it| it.streaming))
+        let is_primary = self.state.holder == Some(self.me);
+        if is_primary && !self.streams_on_current_timeline(pg) {
+            return None;
+        }
+        Some(pg.position()?.lsn)
+    }
+
+    fn streams_on_current_timeline(&self, pg: &PgObservation) -> bool {
+        let Server::Standby(standby) = &pg.server else {
+            return false;
         };
-        let position = |node| {
-            let report = self.peers.iter().find(|report| report.node == node)?;
-            Some(report.pg.as_ref().filter(may_advance)?.position()?.lsn)
-        };
-        let others = state.data_members().filter(|(node, _)| *node != self.me);
-        others
-            .map(|(node, _)| (state.slot_name(node), position(node)))
-            .collect()
+        let is_streaming = standby
+            .receiver
+            .as_ref()
+            .is_some_and(|receiver| receiver.streaming);
+        is_streaming && standby.position.timeline == self.state.timeline
     }
 }

@@ -96,6 +96,14 @@ pub(super) fn select_target(
         .switchover_target(requested, SwitchoverPolicy::Planned)
 }
 
+/// A standby's replication connection.
+#[derive(Clone, Copy)]
+struct Stream {
+    /// The standby's node, with the ID of its data directory.
+    replica: Replica,
+    lag_bytes: u64,
+}
+
 /// The inputs of the switchover checks, which every node has.
 struct CheckInputs<'a> {
     state: &'a ClusterState,
@@ -118,15 +126,18 @@ impl CheckInputs<'_> {
         Some(&self.fresh(node)?.pg.as_ref()?.server)
     }
 
-    /// Returns the replica (a node with its data directory) as which `to` streams in this epoch, and its lag in bytes.
+    /// Returns the replication connection with which `to` streams in this epoch.
     /// The evidence is the primary's list of connections, or else the target's WAL receiver.
-    fn stream_of(&self, holder: NodeId, to: NodeId) -> Option<(Replica, u64)> {
+    fn stream_of(&self, holder: NodeId, to: NodeId) -> Option<Stream> {
         let replica = |name: &str| self.state.parse_application_name(to, name);
         if let Some(Server::Primary(primary)) = self.server(holder) {
             let mut streaming = primary.standbys.iter().filter(|standby| standby.streaming);
             return streaming.find_map(|standby| {
                 let lag = primary.position.lsn.bytes_since(standby.flush);
-                Some((replica(&standby.application_name)?, lag))
+                Some(Stream {
+                    replica: replica(&standby.application_name)?,
+                    lag_bytes: lag,
+                })
             });
         }
         let Server::Standby(standby) = self.server(to)? else {
@@ -134,7 +145,10 @@ impl CheckInputs<'_> {
         };
         let receiver = standby.receiver.as_ref().filter(|receiver| receiver.streaming)?;
         let lag = receiver.latest_end.bytes_since(standby.position.lsn);
-        Some((replica(&standby.upstream.as_ref()?.application_name)?, lag))
+        Some(Stream {
+            replica: replica(&standby.upstream.as_ref()?.application_name)?,
+            lag_bytes: lag,
+        })
     }
 
     fn candidates(&self) -> Candidates<'_> {
@@ -157,7 +171,7 @@ pub fn switchover_checks(
         // In an in-place restart the target is the primary itself, which has all its WAL.
         return vec![voters_can_release(view, to)];
     }
-    let target_name = view.name(to);
+
     let condition = PrimaryCondition::of(view.fresh(holder));
     if condition == PrimaryCondition::Absent {
         return vec![check::PRIMARY_SERVES.waiting(
@@ -169,7 +183,37 @@ pub fn switchover_checks(
         )];
     }
     let stream = view.stream_of(holder, to);
-    let streaming_check = match stream.map(|(_, lag_bytes)| lag_bytes) {
+    let mut checks = vec![
+        target_reports(view, to),
+        target_streams(view, to, stream.map(|stream| stream.lag_bytes)),
+        target_is_synchronous(view, switchover, stream.map(|stream| stream.replica), condition),
+        voters_can_release(view, to),
+    ];
+    if let Err(error) = view.candidates().recheck_target(switchover) {
+        let entry = match error.id {
+            TargetError::NOT_READY => check::CLIENTS_ARE_ACCEPTED,
+            _ => check::LOGICAL_SLOTS_ARE_KEPT,
+        };
+        checks.push(entry.blocked(error.detail, error.hint));
+    }
+    checks
+}
+
+fn target_reports(view: &CheckInputs<'_>, to: NodeId) -> Reason {
+    let target_name = view.name(to);
+    if view.fresh(to).is_some() {
+        return check::TARGET_REPORTS.passed(format!("node \"{target_name}\" is reporting"));
+    }
+    check::TARGET_REPORTS.blocked(
+        format!("node \"{target_name}\" has not reported recently"),
+        format!("Start the agent on node \"{target_name}\"."),
+    )
+}
+
+/// Checks that the target streams with little lag. `lag_bytes` is `None` if it does not stream.
+fn target_streams(view: &CheckInputs<'_>, to: NodeId, lag_bytes: Option<u64>) -> Reason {
+    let target_name = view.name(to);
+    match lag_bytes {
         None if view.candidates().standbys_are_cut_off() => {
             check::TARGET_STREAMS.passed("no standby can stream, because the primary refuses connections")
         }
@@ -188,26 +232,33 @@ pub fn switchover_checks(
         Some(bytes) => {
             check::TARGET_STREAMS.passed(format!("node \"{target_name}\" is {} behind", Size(bytes)))
         }
-    };
-    // In synchronous mode, the synchronous set must not be changing, and must list the target's replica. As an
-    // exception, the target need not be listed if `sync_site` has left only unpromotable nodes in the set.
-    let in_sync = view.state.settings.sync_mode == SyncMode::Async
-        || (!view.state.has_multiple_sync_rules()
-            && view
-                .state
-                .sync_rule()
-                .zip(stream)
-                .is_some_and(|(rule, (replica, _))| {
-                    rule.lists(replica) || view.state.replaces_synchronous_target(to)
-                }));
-    let sync_check = if in_sync {
+    }
+}
+
+/// Checks that the target, which streams as `replica` if at all, is a synchronous standby or need not be one.
+fn target_is_synchronous(
+    view: &CheckInputs<'_>,
+    switchover: &Switchover,
+    replica: Option<Replica>,
+    condition: PrimaryCondition,
+) -> Reason {
+    let (state, to) = (view.state, switchover.to);
+    let target_name = view.name(to);
+    // The target need not be listed if `sync_site` has left only unpromotable nodes in the set.
+    let is_listed = state
+        .sync_rule()
+        .zip(replica)
+        .is_some_and(|(rule, replica)| rule.lists(replica) || state.replaces_synchronous_target(to));
+    let is_set_changing = state.has_multiple_sync_rules();
+
+    if state.settings.sync_mode == SyncMode::Async || (is_listed && !is_set_changing) {
         check::TARGET_IN_SYNC.passed(format!("node \"{target_name}\" is in the synchronous set"))
     } else if condition.is_failing() {
         // A failing primary may be unable to change the set. The promotion gate still requires every commit.
         check::TARGET_IN_SYNC.passed("not required, because the primary is failing")
     } else if switchover.is_emergency() {
         check::TARGET_IN_SYNC.passed("not required, because the primary is about to stop")
-    } else if view.state.maintenance.contains(&to) {
+    } else if state.maintenance.contains(&to) {
         check::TARGET_IN_SYNC.blocked(
             format!("node \"{target_name}\" is in maintenance, so it is not in the synchronous set"),
             format!("Run \"pgctl member maintenance {target_name} off\"."),
@@ -217,29 +268,7 @@ pub fn switchover_checks(
             format!("node \"{target_name}\" is not in the synchronous set, or the set is changing"),
             "Wait. A streaming standby joins the set automatically.",
         )
-    };
-    let reporting_check = if view.fresh(to).is_some() {
-        check::TARGET_REPORTS.passed(format!("node \"{target_name}\" is reporting"))
-    } else {
-        check::TARGET_REPORTS.blocked(
-            format!("node \"{target_name}\" has not reported recently"),
-            format!("Start the agent on node \"{target_name}\"."),
-        )
-    };
-    let mut checks = vec![
-        reporting_check,
-        streaming_check,
-        sync_check,
-        voters_can_release(view, to),
-    ];
-    if let Err(error) = view.candidates().recheck_target(switchover) {
-        let entry = match error.id {
-            TargetError::NOT_READY => check::CLIENTS_ARE_ACCEPTED,
-            _ => check::LOGICAL_SLOTS_ARE_KEPT,
-        };
-        checks.push(entry.blocked(error.detail, error.hint));
     }
-    checks
 }
 
 /// Checks that the target and a majority of the voters could agree to a new primary immediately. A restarted agent has

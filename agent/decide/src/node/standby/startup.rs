@@ -15,6 +15,8 @@ use crate::Poll;
 use agent_core::catalog::check;
 use agent_core::cluster::{Pledged, Quorum};
 use agent_core::ids::NodeId;
+use agent_core::reason::Reason;
+use agent_core::streaming_diagnosis::StreamingDiagnosis;
 use agent_core::view::{Server, ServerPhase};
 use std::time::Duration;
 
@@ -75,8 +77,9 @@ fn runs_with(view: &NodeView<'_>, conf: &Conf) -> bool {
 fn continue_or_stop_recovery(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     match missing_wal_source(view, holder) {
         MissingWalSource::From(conf) if runs_with(view, &conf) => {
-            // The upstream is already the right one. `false` means that the node has not pledged.
-            wait_for_startup(view, holder, false)
+            // The upstream is already the right one.
+            let pledged = false;
+            wait_for_startup(view, holder, pledged)
         }
         MissingWalSource::From(_) | MissingWalSource::Never => {
             Decision::execute("stop-to-complete", NodeAction::Stop)
@@ -102,62 +105,72 @@ fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decis
             NodeAction::Configure { conf, lineage: None },
         );
     }
-    // A diagnosis exists only for a standby that has an upstream but is not streaming or is stalled. Without one, just
-    // wait, and explain the wait if no upstream is configured yet.
+    // A diagnosis exists only for a standby that has an upstream but is not streaming or is stalled.
     let Some(diagnosis) = &view.pg.not_streaming else {
-        let starting = Decision::idle("server-starting").polling(Poll::Fast);
-        if view.conf.as_ref().is_some_and(|conf| conf.upstream.is_some()) {
-            return starting;
-        }
-        // This server is consistent. A reinitialization would destroy what a delayed standby is kept for.
-        if view.pg.server.phase() == Some(ServerPhase::Replaying) {
-            let hint = match view.state.delay_ms(view.me) {
-                0 => "Wait for replay to finish.",
-                _ => {
-                    "No action is needed. After a restart, a delayed standby takes up to its delay to get there."
-                }
-            };
-            let detail = "the server accepts read-only queries, and follows the primary once it has replayed its local WAL";
-            return starting.with_reason(check::SERVER_HAS_REPLAYED.blocked(detail, hint));
-        }
-        return starting.with_reason(check::SERVER_HAS_REPLAYED.waiting("the server is replaying local WAL, and follows the primary only after reaching a consistent state", format!(
-                "Wait for replay to finish. If the server log shows that it waits for WAL for more than {} s, run \"pgctl reinit {}\".",
-                stall::WAL_WAIT_TIMEOUT.as_secs(),
-                view.state.name_of(view.me)
-            )));
+        return wait_without_diagnosis(view);
     };
-    // Describe how far replay has come. `replays` is the replay progress, if it is known.
+    let progress = describe_replay(view, diagnosis);
+
+    // If replay is stalled or its progress is unknown, look for a remedy for the diagnosed cause.
     let stalled_for = diagnosis
         .replays
         .map_or(Duration::ZERO, |replay| Duration::from_millis(replay.stalled_ms));
+    let is_stalled = diagnosis.replays.is_none() || stalled_for > REPLAY_STALL_THRESHOLD;
+    // A pledged node takes no action, so that its reported position stays valid.
+    let may_stop = !pledged && view.pg.server.phase() == Some(ServerPhase::WaitingForWal);
+    if is_stalled
+        && let Some(remedy) = apply_remedy(view, holder, stalled_for, RULE)
+        && (remedy.actions.is_empty() || may_stop)
+    {
+        return remedy.with_reason(progress);
+    }
+    Decision::wait(RULE, progress)
+}
+
+/// Waits for the server to start, and explains the wait if no upstream is configured yet.
+fn wait_without_diagnosis(view: &NodeView<'_>) -> Decision<NodeAction> {
+    let starting = Decision::idle("server-starting").polling(Poll::Fast);
+    if view.conf.as_ref().is_some_and(|conf| conf.upstream.is_some()) {
+        return starting;
+    }
+    // This server is consistent. A reinitialization would destroy what a delayed standby is kept for.
+    if view.pg.server.phase() == Some(ServerPhase::Replaying) {
+        let hint = match view.state.delay_ms(view.me) {
+            0 => "Wait for replay to finish.",
+            _ => {
+                "No action is needed. After a restart, a delayed standby takes up to its delay to get there."
+            }
+        };
+        let detail = "the server accepts read-only queries, and follows the primary once it has replayed its local WAL";
+        return starting.with_reason(check::SERVER_HAS_REPLAYED.blocked(detail, hint));
+    }
+    let detail =
+        "the server is replaying local WAL, and follows the primary only after reaching a consistent state";
+    let hint = format!(
+        "Wait for replay to finish. If the server log shows that it waits for WAL for more than {} s, run \"pgctl \
+         reinit {}\".",
+        stall::WAL_WAIT_TIMEOUT.as_secs(),
+        view.state.name_of(view.me)
+    );
+    starting.with_reason(check::SERVER_HAS_REPLAYED.waiting(detail, hint))
+}
+
+/// Returns the check that shows how far replay has come.
+fn describe_replay(view: &NodeView<'_>, diagnosis: &StreamingDiagnosis) -> Reason {
     let consistent_at = view
         .pg
         .control
         .map_or(pg_formats::Lsn(0), |control| control.min_recovery);
-    let segment = diagnosis.replays.map(|replay| replay.segment);
-    let progress = check::SERVER_HAS_REPLAYED.waiting(
-        match segment {
-            Some(segment) if segment.lsn < consistent_at => {
-                format!("recovery is at {segment} and reaches a consistent state at {consistent_at}")
-            }
-            Some(segment) => format!("the server is replaying local WAL, currently at {segment}"),
-            None => "the server is replaying local WAL".to_owned(),
-        },
-        "Wait for replay to finish. Until then, the server accepts no connections and confirms no commits.",
-    );
-    // If replay is stalled or its progress is unknown, look for a remedy for the diagnosed cause.
-    let is_stalled = diagnosis.replays.is_none() || stalled_for > REPLAY_STALL_THRESHOLD;
-    let remedy_decision = is_stalled
-        .then(|| apply_remedy(view, holder, stalled_for, RULE))
-        .flatten();
-    // A pledged node takes no action, so that its reported position stays valid.
-    let may_stop = !pledged && view.pg.server.phase() == Some(ServerPhase::WaitingForWal);
-    match remedy_decision {
-        Some(remedy_decision) if remedy_decision.actions.is_empty() || may_stop => {
-            remedy_decision.with_reason(progress)
+    let detail = match diagnosis.replays.map(|replay| replay.segment) {
+        Some(segment) if segment.lsn < consistent_at => {
+            format!("recovery is at {segment} and reaches a consistent state at {consistent_at}")
         }
-        _ => Decision::wait(RULE, progress),
-    }
+        Some(segment) => format!("the server is replaying local WAL, currently at {segment}"),
+        None => "the server is replaying local WAL".to_owned(),
+    };
+    let hint =
+        "Wait for replay to finish. Until then, the server accepts no connections and confirms no commits.";
+    check::SERVER_HAS_REPLAYED.waiting(detail, hint)
 }
 
 /// Returns a new configuration if the replay delay was shortened. A delayed standby counts as starting until it has
