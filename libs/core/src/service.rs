@@ -19,6 +19,7 @@ pub const SERVICE_LEVEL: u64 = 5;
 const MIN_WINDOW_MS: u64 = 15_000;
 /// A steady rate of commits is one that each of two consecutive periods of this length reaches.
 const STEADY_PERIOD_S: u64 = 5;
+const STEADY_PERIOD_MS: u64 = STEADY_PERIOD_S * 1_000;
 /// Applications commit steadily from this many commits per second, of which the agent's probe makes one.
 const STEADY_RATE: u64 = 2;
 /// The same for commits that bypass the synchronous standbys, which a job on the primary's own machine may make.
@@ -134,13 +135,8 @@ pub fn judge(state: &ClusterState, reports: &[&NodeReport]) -> Service {
     if probes.is_some_and(|it| it.is_overloaded() && it.commit.silent_ms < 4 * window_ms) {
         return Service::NotRefuted;
     }
-    // A server that is slow for its own agent too, or that sends a backup, may be merely busy. Any response within the
-    // window then counts for it.
-    let is_slow = |probe: &ProbeStatus| probe.is_late() || probe.slow_ms.is_some();
-    let is_busy = probes.is_some_and(|it| is_slow(&it.commit) || is_slow(&it.fresh) || it.sends_backup)
-        || primary
-            .and_then(|report| report.archive.as_ref())
-            .is_some_and(|archive| !archive.jobs.is_empty());
+    let is_busy = primary.is_some_and(|report| may_be_busy(report));
+    // Any response within the window counts for a busy server.
     let fails = |service: &ServiceReport| match is_busy {
         true => service.probe.silent_ms >= window_ms,
         false => service.has_doubts && service.overdue_ms >= window_ms / 2,
@@ -154,6 +150,20 @@ pub fn judge(state: &ClusterState, reports: &[&NodeReport]) -> Service {
     } else {
         Service::Unable
     }
+}
+
+/// Returns whether a server may be merely busy: it is slow for its own agent too, sends a backup, or its node runs a
+/// scheduled job.
+fn may_be_busy(report: &NodeReport) -> bool {
+    let is_slow = |probe: &ProbeStatus| probe.is_late() || probe.slow_ms.is_some();
+    let probes = report.pg.as_ref().map(|pg| &pg.probes);
+    let runs_job = report
+        .archive
+        .as_ref()
+        .is_some_and(|archive| !archive.jobs.is_empty());
+    runs_job
+        || probes
+            .is_some_and(|probes| is_slow(&probes.commit) || is_slow(&probes.fresh) || probes.sends_backup)
 }
 
 fn server_of<'a>(node: NodeId, reports: &[&'a NodeReport]) -> Option<&'a Server> {
@@ -176,26 +186,35 @@ pub fn too_few_standbys(state: &ClusterState, reports: &[&NodeReport]) -> Option
 /// Returns whether strict mode has blocked the primary's commits for a whole window, while the other nodes could commit
 /// among themselves. Witnesses may keep such a primary's lease alive, and their own probes wait for no standby.
 fn is_cut_off_from_standbys(state: &ClusterState, reports: &[&NodeReport]) -> bool {
-    let has_lasted = measurements(state, reports)
-        .any(|(_, it)| it.lacks_standbys_ms >= state.settings.service_window_ms());
+    let window_ms = state.settings.service_window_ms();
+    let has_lasted = measurements(state, reports).any(|(_, service)| service.lacks_standbys_ms >= window_ms);
     let Some(mut confirming) = too_few_standbys(state, reports).filter(|_| has_lasted) else {
         return false;
     };
-    let server = |node| server_of(node, reports);
-    let cut_off = measurements(state, reports).filter(|(node, service)| {
-        let is_disconnected = matches!(server(*node), Some(Server::Standby(it)) if !it.receiver.as_ref().is_some_and(|it| it.streaming));
-        is_disconnected
-            && service.control_works
-            && service.probe.silent_ms >= state.settings.service_window_ms()
-    });
+    // Add the standbys that could confirm another primary's commits, because they lack only the link to this one.
+    for (node, service) in measurements(state, reports) {
+        let reaches_only_control = service.control_works && service.probe.silent_ms >= window_ms;
+        let can_confirm = state.confirms_after_promotion(node) && !state.maintenance.contains(&node);
+        if is_disconnected_standby(node, reports) && reaches_only_control && can_confirm {
+            confirming.insert(node);
+        }
+    }
     let required = state.required_standbys() as usize;
-    let confirms = |node: &NodeId| state.confirms_after_promotion(*node) && !state.maintenance.contains(node);
-    confirming.extend(cut_off.map(|(node, _)| node).filter(confirms));
-    state.data_members().any(|(next, _)| {
-        state.is_auto_promotable(next)
-            && matches!(server(next), Some(Server::Standby(_)))
-            && confirming.iter().filter(|node| **node != next).count() >= required
+    state.data_members().any(|(successor, _)| {
+        let is_standby = matches!(server_of(successor, reports), Some(Server::Standby(_)));
+        let its_standbys = confirming.iter().filter(|node| **node != successor).count();
+        state.is_auto_promotable(successor) && is_standby && its_standbys >= required
     })
+}
+
+fn is_disconnected_standby(node: NodeId, reports: &[&NodeReport]) -> bool {
+    let Some(Server::Standby(standby)) = server_of(node, reports) else {
+        return false;
+    };
+    !standby
+        .receiver
+        .as_ref()
+        .is_some_and(|receiver| receiver.streaming)
 }
 
 /// Returns whether the primary, or a standby that replays its WAL without a delay, sees steady commits.
@@ -229,15 +248,25 @@ impl CommitProgress {
     }
 }
 
-/// The recent samples of one server's progress, newest first, each with the commits of the period that it ends.
+/// The recent samples of one server's progress, newest first.
 #[derive(Debug, Clone, Default)]
-pub struct CommitHistory(VecDeque<(MonoTime, CommitProgress, Option<u64>)>);
+pub struct CommitHistory {
+    samples: VecDeque<Sample>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    at: MonoTime,
+    progress: CommitProgress,
+    /// The durable commits in the period that ends with this sample; `None` if its start was not sampled.
+    commits: Option<u64>,
+}
 
 impl CommitHistory {
     /// Returns the progress at the start of the period that ends `now`.
     #[must_use]
     pub fn period_start(&self, now: MonoTime) -> Option<CommitProgress> {
-        Some(self.before(now, STEADY_PERIOD_S)?.1)
+        Some(self.one_period_before(now)?.progress)
     }
 
     /// Adds a sample, about once a second. `committed` counts the committed transactions since `start`.
@@ -248,23 +277,32 @@ impl CommitHistory {
         start: Option<CommitProgress>,
         committed: u64,
     ) {
-        let durable = start.map(|start| if progress.is_beyond(start) { committed } else { 0 });
-        self.0.retain(|(at, ..)| at.0 + 2_000 * STEADY_PERIOD_S > now.0);
-        self.0.push_front((now, progress, durable));
+        let commits = start.map(|start| if progress.is_beyond(start) { committed } else { 0 });
+        self.samples
+            .retain(|sample| sample.at.0 + 2 * STEADY_PERIOD_MS > now.0);
+        self.samples.push_front(Sample {
+            at: now,
+            progress,
+            commits,
+        });
     }
 
     /// Returns the steady number of commits per second, or `None` if samples are missing.
     #[must_use]
     pub fn steady_rate(&self, now: MonoTime) -> Option<u64> {
-        let (at, _, last) = self
-            .0
+        let latest = self
+            .samples
             .front()
-            .filter(|(at, ..)| at.0 + 1_000 * STEADY_PERIOD_S > now.0)?;
-        Some((*last)?.min(self.before(*at, STEADY_PERIOD_S)?.2?) / STEADY_PERIOD_S)
+            .filter(|sample| sample.at.0 + STEADY_PERIOD_MS > now.0)?;
+        let previous = self.one_period_before(latest.at)?;
+        Some(latest.commits?.min(previous.commits?) / STEADY_PERIOD_S)
     }
 
-    fn before(&self, time: MonoTime, seconds: u64) -> Option<&(MonoTime, CommitProgress, Option<u64>)> {
-        self.0.iter().find(|(at, ..)| at.0 + seconds * 1_000 <= time.0)
+    /// Returns the newest sample that is at least one period older than `time`.
+    fn one_period_before(&self, time: MonoTime) -> Option<&Sample> {
+        self.samples
+            .iter()
+            .find(|sample| sample.at.0 + STEADY_PERIOD_MS <= time.0)
     }
 }
 

@@ -20,8 +20,14 @@ pub struct Stopwatch {
     silent_ms: u64,
     last_tick: MonoTime,
     last_error: Option<String>,
-    /// When each slow response arrived, and the silence that it ended. The newest is first.
-    slow: VecDeque<(MonoTime, u64)>,
+    /// The silences that ended with a slow response, newest first.
+    slow: VecDeque<Silence>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Silence {
+    end: MonoTime,
+    duration_ms: u64,
 }
 
 impl Stopwatch {
@@ -35,10 +41,14 @@ impl Stopwatch {
     pub fn succeeded(&mut self, now: MonoTime) -> u64 {
         self.advance(now);
         if self.silent_ms >= SLOW_MS {
-            self.slow.push_front((now, self.silent_ms));
+            self.slow.push_front(Silence {
+                end: now,
+                duration_ms: self.silent_ms,
+            });
             self.slow.truncate(MAX_SLOW_RESPONSES);
         }
-        (self.is_waiting, self.last_error) = (false, None);
+        self.is_waiting = false;
+        self.last_error = None;
         std::mem::take(&mut self.silent_ms)
     }
 
@@ -50,11 +60,7 @@ impl Stopwatch {
     /// Adds the time since the last tick, and returns the current state. Call it several times a second.
     pub fn tick(&mut self, now: MonoTime) -> ProbeStatus {
         self.advance(now);
-        let recent = || {
-            self.slow_since(now.0.saturating_sub(SLOW_PERIOD_MS))
-                .map(|(_, ms)| ms)
-        };
-        let is_slow = recent().sum::<u64>() >= SLOW_PERIOD_MS / if recent().count() > 1 { 5 } else { 3 };
+
         ProbeStatus {
             silent_ms: self.silent_ms,
             why: self
@@ -62,25 +68,46 @@ impl Stopwatch {
                 .as_deref()
                 .unwrap_or("waiting for a response")
                 .to_owned(),
-            slow_ms: recent().max().filter(|_| is_slow),
+            slow_ms: self.slow_ms(now),
         }
+    }
+
+    /// Returns the longest recent response time, if the probe is slow as `SLOW_PERIOD_MS` defines it.
+    fn slow_ms(&self, now: MonoTime) -> Option<u64> {
+        let recent = self.slow_since(now.0.saturating_sub(SLOW_PERIOD_MS));
+        let durations: Vec<u64> = recent.map(|silence| silence.duration_ms).collect();
+        let threshold_ms = if durations.len() > 1 {
+            SLOW_PERIOD_MS / 5
+        } else {
+            SLOW_PERIOD_MS / 3
+        };
+        let is_slow = durations.iter().sum::<u64>() >= threshold_ms;
+        durations.into_iter().max().filter(|_| is_slow)
     }
 
     /// Returns for how much of the `window_ms` before the last tick the silence exceeded `limit_ms`.
     #[must_use]
     pub fn overdue_ms(&self, limit_ms: u64, window_ms: u64) -> u64 {
         let from = self.last_tick.0.saturating_sub(window_ms);
-        let silences = self.slow_since(from).chain([(self.last_tick, self.silent_ms)]);
-        silences
-            .map(|(end, ms)| ms.saturating_sub(limit_ms).min(end.0 - from))
+        let current = Silence {
+            end: self.last_tick,
+            duration_ms: self.silent_ms,
+        };
+        let overdue_in_window = |silence: Silence| {
+            let overdue_ms = silence.duration_ms.saturating_sub(limit_ms);
+            overdue_ms.min(silence.end.0 - from)
+        };
+        self.slow_since(from)
+            .chain([current])
+            .map(overdue_in_window)
             .sum()
     }
 
-    fn slow_since(&self, from: u64) -> impl Iterator<Item = (MonoTime, u64)> {
+    fn slow_since(&self, from: u64) -> impl Iterator<Item = Silence> {
         self.slow
             .iter()
             .copied()
-            .take_while(move |(end, _)| end.0 >= from)
+            .take_while(move |silence| silence.end.0 >= from)
     }
 
     fn advance(&mut self, now: MonoTime) {

@@ -42,14 +42,7 @@ pub enum WatchdogAction {
 /// the machine, and the watchdog could not guarantee a timely reset anyway.
 #[must_use]
 pub fn decide(armed: Option<Epoch>, lease: &LeaseObservation) -> WatchdogAction {
-    // The epoch of the latest renewal, if its server has not stopped and its keepalive window is still open.
-    let fresh = lease
-        .renewed
-        .filter(|(epoch, _)| *epoch > lease.fenced)
-        .zip(lease.keepalive_window)
-        .filter(|((_, sent), keepalive_window)| !lease.now.any_reached(sent.plus(*keepalive_window)))
-        .map(|((epoch, _), _)| epoch);
-    match (armed, fresh) {
+    match (armed, freshly_renewed_epoch(lease)) {
         (None, Some(epoch)) => WatchdogAction::Arm(epoch),
         (Some(_), Some(epoch)) => WatchdogAction::Keepalive(epoch),
         (Some(armed), None) if armed <= lease.fenced || lease.keepalive_window.is_none() => {
@@ -57,6 +50,13 @@ pub fn decide(armed: Option<Epoch>, lease: &LeaseObservation) -> WatchdogAction 
         }
         (Some(_) | None, None) => WatchdogAction::Idle,
     }
+}
+
+/// Returns the epoch of the latest renewal, if its server has not stopped and its keepalive window is still open.
+fn freshly_renewed_epoch(lease: &LeaseObservation) -> Option<Epoch> {
+    let (epoch, sent_at) = lease.renewed?;
+    let window_end = sent_at.plus(lease.keepalive_window?);
+    (epoch > lease.fenced && !lease.now.any_reached(window_end)).then_some(epoch)
 }
 
 #[cfg(test)]

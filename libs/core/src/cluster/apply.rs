@@ -10,7 +10,7 @@
 //! `gate-opened`, are part of the public API.
 
 use super::id_allocation::next_node_id;
-use super::outcome::{Applied, Outcome, conflict};
+use super::outcome::{Applied, Outcome, Rejected, conflict};
 use super::state::{MAX_HISTORY, MAX_REQUESTS};
 use super::{
     AUTO, Cause, ClusterState, Command, EpochChange, EpochRecord, EventKind, MemberKind, Promotion, Settings,
@@ -19,6 +19,7 @@ use super::{
 use crate::ids::{NodeId, RequestId};
 use crate::schedule::TIME_ZONE_LEVEL;
 use crate::time::WallTime;
+use pg_formats::SystemId;
 use std::collections::BTreeSet;
 
 impl ClusterState {
@@ -115,31 +116,7 @@ impl ClusterState {
                 Applied::Unchanged
             }),
             Command::ChooseCreator { node, at } => self.choose_bootstrap_node(*node, *at),
-            // The `creator`, the node that was chosen to bootstrap the cluster, reports its system identifier.
-            Command::AdoptSystem { node, system_id, at } => {
-                if self
-                    .system_id
-                    .is_some_and(|recorded_id| recorded_id != *system_id)
-                    || self.creator != Some(*node)
-                {
-                    return Err(conflict(
-                        "not-the-creator",
-                        "another node has bootstrapped the cluster",
-                    ));
-                }
-                if self.system_id.is_none() {
-                    self.system_id = Some(*system_id);
-                    self.record_event(
-                        *at,
-                        EventKind::DatabaseCreated,
-                        format!(
-                            "the data directory of node \"{}\" has system identifier {system_id}",
-                            self.name_of(*node)
-                        ),
-                    );
-                }
-                Ok(Applied::Done)
-            }
+            Command::AdoptSystem { node, system_id, at } => self.adopt_system(*node, *system_id, *at),
             Command::ChangeEpoch(change) => self.change_epoch(change),
             Command::OpenClientGate {
                 epoch,
@@ -271,6 +248,28 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
+    /// Records the system identifier that the `creator`, the node chosen to bootstrap the cluster, has reported.
+    fn adopt_system(&mut self, node: NodeId, system_id: SystemId, at: WallTime) -> Outcome {
+        if self.system_id.is_some_and(|recorded_id| recorded_id != system_id) || self.creator != Some(node) {
+            return Err(conflict(
+                "not-the-creator",
+                "another node has bootstrapped the cluster",
+            ));
+        }
+        if self.system_id.is_none() {
+            self.system_id = Some(system_id);
+            self.record_event(
+                at,
+                EventKind::DatabaseCreated,
+                format!(
+                    "the data directory of node \"{}\" has system identifier {system_id}",
+                    self.name_of(node)
+                ),
+            );
+        }
+        Ok(Applied::Done)
+    }
+
     /// Applies a grant: starts the next epoch, installs its synchronous rule and records it in the history.
     fn change_epoch(&mut self, change: &EpochChange) -> Outcome {
         // This fails unless the promotion gate allows the grant. The decision has the timeline reserved for the new
@@ -317,18 +316,7 @@ impl ClusterState {
             self.granted_at = position;
             self.promotion = None;
         }
-        // Decide which of the old synchronous rules stay. A restore drops them all. An accepted data loss does not: it
-        // covers only the commits that the new lease holder lacks. Its WAL position proves which commits it has, and a
-        // node behind that position must not count as having them. Feature level 0 has no such proof, so there an
-        // accepted loss drops the rules too.
-        let loss_accepted = change.may_lose_bytes.is_some() && change.cause == Cause::ManualFailover;
-        if (loss_accepted && self.level == 0) || change.cause == Cause::Restore {
-            // The operator has accepted the loss of commits that only the old synchronous standbys had.
-            self.sync.clear();
-        } else {
-            self.sync.truncate(rules_to_keep);
-        }
-        self.sync.push(change.sync.clone());
+        self.install_sync_rule(change, rules_to_keep);
         self.record_event(
             change.at,
             EventKind::EpochGranted,
@@ -351,6 +339,22 @@ impl ClusterState {
         self.restore_after_grant(change);
         self.site_after_grant(change.at);
         Ok(Applied::Epoch { epoch })
+    }
+
+    /// Adds the grant's synchronous rule after the first `rules_to_keep` of the old ones.
+    fn install_sync_rule(&mut self, change: &EpochChange, rules_to_keep: usize) {
+        // Decide which of the old synchronous rules stay. A restore drops them all. An accepted data loss does not: it
+        // covers only the commits that the new lease holder lacks. Its WAL position proves which commits it has, and a
+        // node behind that position must not count as having them. Feature level 0 has no such proof, so there an
+        // accepted loss drops the rules too.
+        let loss_accepted = change.may_lose_bytes.is_some() && change.cause == Cause::ManualFailover;
+        if (loss_accepted && self.level == 0) || change.cause == Cause::Restore {
+            // The operator has accepted the loss of commits that only the old synchronous standbys had.
+            self.sync.clear();
+        } else {
+            self.sync.truncate(rules_to_keep);
+        }
+        self.sync.push(change.sync.clone());
     }
 
     /// Ends a pending switchover or manual failover, regardless of which node got the new epoch. `Cause::PledgeRepair`
@@ -434,6 +438,24 @@ impl ClusterState {
         settings
             .validate()
             .map_err(|error| conflict("bad-settings", error.to_string()))?;
+        self.check_agents_support(settings)?;
+        let changed = Settings {
+            version: settings.version.saturating_add(1),
+            ..settings.clone()
+        };
+        let before = std::mem::replace(&mut self.settings, changed);
+        // Restart the job schedules that have changed. From feature level 2 on, also add the settings to their history.
+        self.reschedule(&before, at);
+        let event_text = match self.level {
+            0 | 1 => format!("version {}", self.settings.version),
+            _ => self.record_settings_change(before, by, at),
+        };
+        self.record_event(at, EventKind::SettingsChanged, event_text);
+        Ok(Applied::Done)
+    }
+
+    /// Rejects settings that an agent at the cluster's feature level would not understand.
+    fn check_agents_support(&self, settings: &Settings) -> Result<(), Rejected> {
         if self.level < TIME_ZONE_LEVEL && settings.uses_time_zones() {
             // Older agents reject the same entry in `validate`, with this id.
             return Err(conflict(
@@ -459,19 +481,7 @@ impl ClusterState {
                 "some agents do not support these settings; upgrade the agents listed by \"pgctl status\"",
             ));
         }
-        let changed = Settings {
-            version: settings.version.saturating_add(1),
-            ..settings.clone()
-        };
-        let before = std::mem::replace(&mut self.settings, changed);
-        // Restart the job schedules that have changed. From feature level 2 on, also add the settings to their history.
-        self.reschedule(&before, at);
-        let event_text = match self.level {
-            0 | 1 => format!("version {}", self.settings.version),
-            _ => self.record_settings_change(before, by, at),
-        };
-        self.record_event(at, EventKind::SettingsChanged, event_text);
-        Ok(Applied::Done)
+        Ok(())
     }
 }
 

@@ -1,4 +1,7 @@
-//! Catching up: before a grant, a pledged standby streams the WAL that it lacks from another pledged node.
+//! Catching up: during a failover, a standby streams the WAL that it lacks from another node before it is promoted.
+//!
+//! Both nodes have *pledged*: they have durably abandoned the old primary in favor of the next *epoch*, a numbered
+//! period with at most one primary. The *grant* is the log entry that then starts that epoch.
 //!
 //! Invariants (see "Catching up before the grant" in `docs/safety.md`):
 //!
@@ -98,13 +101,15 @@ impl ClusterState {
     /// ones take turns. Those of rotations that may have reached no server come last.
     #[must_use]
     pub fn catch_up_password(&self, waited: Duration) -> &Secret {
-        let turn = waited.as_millis() / PASSWORD_TRIAL.as_millis();
-        let age = usize::try_from(turn).unwrap_or(0) % (self.former_passwords.len() + 1);
-        let unapplied = self.former_passwords.len().saturating_sub(FORMER_PASSWORDS + 1);
-        match age.checked_sub(1) {
-            Some(index) => &self.former_passwords[(unapplied + index) % self.former_passwords.len()],
-            None => &self.secrets.replication_password,
+        let former_count = self.former_passwords.len();
+        let elapsed_turns = usize::try_from(waited.as_millis() / PASSWORD_TRIAL.as_millis()).unwrap_or(0);
+        let turn = elapsed_turns % (former_count + 1);
+        if turn == 0 {
+            return &self.secrets.replication_password;
         }
+        // The list is newest first. Start after the passwords that may have reached no server, and wrap around to them.
+        let unapplied = former_count.saturating_sub(FORMER_PASSWORDS + 1);
+        &self.former_passwords[(unapplied + turn - 1) % former_count]
     }
 
     /// Returns whether a manual failover is waiting for the crash recovery of the old primary, observed in `pg`. The

@@ -2,6 +2,8 @@
 //!
 //! Invariant: once a [`Departure`] is applied, no epoch is granted. Its primary is therefore the last one, has every
 //! acknowledged commit, and needs no lease. See "Running without the agents" in `docs/safety.md`.
+//!
+//! An *epoch* is a numbered period with at most one primary (`holder`), and a *grant* is the log entry that starts one.
 
 use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, Command, EventKind, MemberKind, Rejected, SyncMode};
@@ -96,26 +98,7 @@ impl ClusterState {
                 "this is a standby cluster; promote it first",
             ));
         }
-        let procedure = self
-            .procedures
-            .unfinished()
-            .next()
-            .map(|record| record.key.kind.name());
-        let other = [
-            (
-                self.upgrade.is_some() || self.clients.refused.is_some(),
-                "upgrade",
-            ),
-            (self.restores.running.is_some(), "restore"),
-            (
-                self.switchover.is_some() || self.requested_change.is_some(),
-                "switchover",
-            ),
-        ];
-        let other = other
-            .into_iter()
-            .find_map(|(is_running, name)| is_running.then_some(name));
-        if let Some(name) = procedure.or(other) {
+        if let Some(name) = self.procedure_in_progress() {
             let text = format!("a procedure ({name}) is in progress; see \"pgctl procedure list\"");
             return Err(conflict("procedure-under-way", text));
         }
@@ -123,12 +106,28 @@ impl ClusterState {
         self.holder.filter(serves).ok_or_else(no_primary)
     }
 
+    /// Returns the name of a long operation that must end before the cluster can leave.
+    fn procedure_in_progress(&self) -> Option<&'static str> {
+        if let Some(record) = self.procedures.unfinished().next() {
+            Some(record.key.kind.name())
+        } else if self.upgrade.is_some() || self.clients.refused.is_some() {
+            Some("upgrade")
+        } else if self.restores.running.is_some() {
+            Some("restore")
+        } else if self.switchover.is_some() || self.requested_change.is_some() {
+            Some("switchover")
+        } else {
+            None
+        }
+    }
+
     pub(super) fn depart(&mut self, departure: &Departure) -> Outcome {
         if self.departure.is_some() {
             return Ok(Applied::Unchanged);
         }
-        let has_all = self.data_members().count() == departure.upstreams.len() + 1;
-        if (self.primary_at_rest()?, self.epoch) != (departure.primary, departure.epoch) || !has_all {
+        let has_same_primary = self.primary_at_rest()? == departure.primary && self.epoch == departure.epoch;
+        let covers_all_nodes = self.data_members().count() == departure.upstreams.len() + 1;
+        if !has_same_primary || !covers_all_nodes {
             return Err(conflict(
                 "cluster-changed",
                 "the cluster has changed meanwhile; repeat the command",
@@ -222,33 +221,36 @@ impl LastPrimary {
     #[must_use]
     pub fn of(state: &ClusterState) -> Option<LastPrimary> {
         let holder = state.holder?;
-        let obstacles = [
-            (state.following.is_some(), "the cluster is a standby cluster"),
-            (
-                state.clients.refused.is_some(),
-                "the cluster does not accept clients",
-            ),
-            (state.upgrade.is_some(), "a major upgrade is in progress"),
-            (
-                state.restores.running.is_some(),
-                "an in-place restore is in progress",
-            ),
-            (state.fenced.contains_key(&holder), "an operator has fenced it"),
-            (state.promotion.is_none(), "its promotion has not completed"),
-        ];
+
         Some(LastPrimary {
             epoch: state.epoch,
             name: state.name_of(holder),
             timeline: state.timeline,
-            obstacle: obstacles
-                .iter()
-                .find(|(applies, _)| *applies)
-                .map(|(_, why)| (*why).to_owned()),
+            obstacle: LastPrimary::find_obstacle(state, holder).map(str::to_owned),
             members: state
                 .members
                 .values()
                 .map(|it| (it.name.clone(), it.peer.clone()))
                 .collect(),
         })
+    }
+
+    /// Returns why the server of `holder` must not be started as a primary without its agent.
+    fn find_obstacle(state: &ClusterState, holder: NodeId) -> Option<&'static str> {
+        if state.following.is_some() {
+            Some("the cluster is a standby cluster")
+        } else if state.clients.refused.is_some() {
+            Some("the cluster does not accept clients")
+        } else if state.upgrade.is_some() {
+            Some("a major upgrade is in progress")
+        } else if state.restores.running.is_some() {
+            Some("an in-place restore is in progress")
+        } else if state.fenced.contains_key(&holder) {
+            Some("an operator has fenced it")
+        } else if state.promotion.is_none() {
+            Some("its promotion has not completed")
+        } else {
+            None
+        }
     }
 }

@@ -47,84 +47,34 @@ pub fn failover_risk(
     age: impl Fn(NodeId) -> Option<Duration>,
     target: NodeId,
 ) -> FailoverRisk {
-    let report = |node: NodeId| view.reports.get(&node).map(|(_, report)| report);
-    let position = |node: NodeId| report(node)?.pg.as_ref()?.position();
-    let has_fresh_report = |node: NodeId| age(node).is_some_and(|age| age <= MAX_REPORT_AGE);
-    let target_position = position(target);
-    let data_directory_id = |node: NodeId| report(node)?.pg.as_ref()?.data;
-    // The report of a primary whose server is down, or has other data by now, does not limit the loss.
-    let primary_age = state
-        .holder
-        .filter(|holder| position(*holder).is_some() && state.was_granted_with(data_directory_id(*holder)))
-        .and_then(&age);
+    let evidence = Evidence {
+        state,
+        view,
+        age: &age,
+    };
+    let target_position = evidence.position(target);
+    let primary_age = evidence.primary_age();
     // A standby may have received WAL beyond the primary's last report.
-    let primary_position = state.data_members().filter_map(|(node, _)| position(node)).max();
+    let primary_position = state
+        .data_members()
+        .filter_map(|(node, _)| evidence.position(node))
+        .max();
     let bytes = target_position
         .zip(primary_position)
-        .and_then(|(position_of_target, end)| state.missing_bytes(position_of_target, end))
+        .and_then(|(position, end)| state.missing_bytes(position, end))
         .filter(|bytes| *bytes > 0 || primary_age.is_some());
-    // The failover kills a running primary. During a pause, its agent does not start it again as a standby.
-    let stays_down = |node: NodeId| {
-        let pg = report(node).and_then(|report| report.pg.as_ref());
-        state.pause.is_some() && pg.is_some_and(|pg| matches!(pg.server, Server::Primary(_)))
-    };
-    // A primary whose port is closed cannot supply its WAL.
-    let is_cut_off = |node: NodeId| {
-        let testers = state.members.keys().filter(|other| has_fresh_report(**other));
-        let mut errors = testers.filter_map(|other| report(*other)?.connection_error(node));
-        state.holder == Some(node) && node != target && errors.next().is_some()
-    };
-    // Treat the responding data nodes as if they took part in a failover. `Pledged` maps each such node to the ID of
-    // its data directory.
-    let responding: Pledged = state
-        .data_members()
-        .map(|(node, _)| node)
-        .filter(|node| has_fresh_report(*node) && position(*node).is_some())
-        .filter(|node| !stays_down(*node) && !is_cut_off(*node))
-        .map(|node| (node, data_directory_id(node)))
-        .collect();
-    let most_advanced = responding.keys().filter_map(|node| position(*node)).max();
-    let target_catches_up = report(target)
-        .and_then(|report| report.pg.as_ref())
-        .zip(most_advanced)
-        .is_some_and(|(pg, end)| reaches(state, pg, end));
-    let primary_responds = state
-        .holder
-        .is_some_and(|holder| responding.contains_key(&holder));
-    // No acknowledged commit is lost if the target can reach the most advanced responding node and, for every
-    // synchronous rule (`k` standbys out of a set), the responding nodes must include one that has each commit.
-    let acknowledged_is_safe = responding.contains_key(&target)
-        && target_catches_up
-        && (state.settings.sync_mode != SyncMode::Async || (primary_responds && state.supports_catch_up()))
-        && !state.sync.is_empty()
-        && state.sync.iter().all(|rule| {
-            // Ignore a node that has lost WAL since it was last chosen as primary: its position proves nothing.
-            let mut intact = responding.clone();
-            intact.retain(|node, _| {
-                position(*node).is_some_and(|at| !state.is_behind_its_grant(*node, at, rule.epoch))
-            });
-            // Either enough of the rule's nodes respond, or (from feature level 1) the most advanced node has reached
-            // the position at which a later primary was chosen, which includes all of this rule's commits.
-            rule.quorum().covered_by(&intact)
-                || most_advanced.is_some_and(|at| state.level > 0 && state.has_all_commits_of(rule.epoch, at))
-        });
-    let replay_age = report(target).and_then(|report| match &report.pg.as_ref()?.server {
-        Server::Standby(standby) => standby.replay_age_ms.map(Duration::from_millis),
-        _ => None,
-    });
+
+    let acknowledged_is_safe = evidence.keeps_acknowledged_commits(target);
     let loss_window = match bytes {
+        _ if acknowledged_is_safe => Some(Duration::ZERO),
         // The target has all known WAL, so only commits since the primary's last report can be missing.
         Some(0) => primary_age,
         // Otherwise, the window reaches back at least to the last commit that the target has replayed.
-        _ => replay_age
-            .zip(age(target))
-            .map(|(replay_lag, report_age)| (replay_lag + report_age).max(primary_age.unwrap_or_default())),
+        _ => evidence
+            .last_replay_age(target)
+            .map(|replay_age| replay_age.max(primary_age.unwrap_or_default())),
     };
-    let target_ready = has_fresh_report(target)
-        && report(target)
-            .and_then(|report| report.pg.as_ref())
-            .is_some_and(|pg| matches!(pg.server, Server::Standby(_)));
-    let candidates = super::Candidates::in_view(state, view, has_fresh_report);
+    let candidates = super::Candidates::in_view(state, view, |node| evidence.has_fresh_report(node));
     let lost_slots = match acknowledged_is_safe {
         true => candidates
             .assess(target)
@@ -140,19 +90,128 @@ pub fn failover_risk(
     };
     FailoverRisk {
         target,
-        lost_slots,
         target_position,
         target_age: age(target),
         primary_position,
         primary_age,
         bytes,
-        loss_window: if acknowledged_is_safe {
-            Some(Duration::ZERO)
-        } else {
-            loss_window
-        },
+        loss_window,
         acknowledged_is_safe,
-        target_ready,
+        target_ready: evidence.has_fresh_report(target)
+            && matches!(evidence.server(target), Some(Server::Standby(_))),
+        lost_slots,
+    }
+}
+
+/// The replicated state, and the nodes' latest reports with their ages.
+struct Evidence<'a> {
+    state: &'a ClusterState,
+    view: &'a ClusterView,
+    age: &'a dyn Fn(NodeId) -> Option<Duration>,
+}
+
+impl Evidence<'_> {
+    fn has_fresh_report(&self, node: NodeId) -> bool {
+        (self.age)(node).is_some_and(|age| age <= MAX_REPORT_AGE)
+    }
+
+    fn observation(&self, node: NodeId) -> Option<&PgObservation> {
+        let (_, report) = self.view.reports.get(&node)?;
+        report.pg.as_ref()
+    }
+
+    fn server(&self, node: NodeId) -> Option<&Server> {
+        self.observation(node).map(|pg| &pg.server)
+    }
+
+    fn position(&self, node: NodeId) -> Option<Position> {
+        self.observation(node)?.position()
+    }
+
+    /// Returns the age of the primary's report, unless its server is down or has other data by now. Such a report does
+    /// not limit the loss.
+    fn primary_age(&self) -> Option<Duration> {
+        let primary = self.state.holder?;
+        let pg = self.observation(primary)?;
+        let limits_loss = pg.position().is_some() && self.state.was_granted_with(pg.data);
+        (self.age)(primary).filter(|_| limits_loss)
+    }
+
+    /// Returns how long ago the last transaction that the standby `node` has replayed was committed.
+    fn last_replay_age(&self, node: NodeId) -> Option<Duration> {
+        let Server::Standby(standby) = self.server(node)? else {
+            return None;
+        };
+        Some(Duration::from_millis(standby.replay_age_ms?) + (self.age)(node)?)
+    }
+
+    /// Returns whether a responding node has failed to connect to the server of `node`.
+    fn is_unreachable(&self, node: NodeId) -> bool {
+        let testers = self
+            .state
+            .members
+            .keys()
+            .filter(|tester| self.has_fresh_report(**tester));
+        let mut reports = testers.filter_map(|tester| self.view.reports.get(tester));
+        reports.any(|(_, report)| report.connection_error(node).is_some())
+    }
+
+    /// Returns whether `node` would report its WAL position in a failover to `target`, and could supply that WAL.
+    fn would_take_part(&self, node: NodeId, target: NodeId) -> bool {
+        // The failover kills a running primary. During a pause, its agent does not start it again as a standby.
+        let stays_down = self.state.pause.is_some() && matches!(self.server(node), Some(Server::Primary(_)));
+        // A primary whose port is closed cannot supply its WAL.
+        let is_cut_off = self.state.holder == Some(node) && node != target && self.is_unreachable(node);
+        self.has_fresh_report(node) && self.position(node).is_some() && !stays_down && !is_cut_off
+    }
+
+    /// Returns whether `target` can reach the most advanced responding node and, for every synchronous rule (`k`
+    /// standbys out of a set), the responding nodes must include one that has each commit.
+    fn keeps_acknowledged_commits(&self, target: NodeId) -> bool {
+        let state = self.state;
+        // `Pledged` maps each node that takes part in a failover to the ID of its data directory.
+        let responding: Pledged = state
+            .data_members()
+            .filter(|(node, _)| self.would_take_part(*node, target))
+            .map(|(node, _)| (node, self.observation(node).and_then(|pg| pg.data)))
+            .collect();
+        let Some(most_advanced) = responding.keys().filter_map(|node| self.position(*node)).max() else {
+            return false;
+        };
+        let target_catches_up = responding.contains_key(&target)
+            && self
+                .observation(target)
+                .is_some_and(|pg| reaches(state, pg, most_advanced));
+        if !target_catches_up || state.sync.is_empty() {
+            return false;
+        }
+        // In `async` mode, only the primary is certain to have every commit.
+        let primary_responds = state
+            .holder
+            .is_some_and(|holder| responding.contains_key(&holder));
+        let primary_supplies_wal = primary_responds && state.supports_catch_up();
+        if state.settings.sync_mode == SyncMode::Async && !primary_supplies_wal {
+            return false;
+        }
+        state
+            .sync
+            .iter()
+            .all(|rule| self.has_commits_of(rule, &responding, most_advanced))
+    }
+
+    /// Returns whether the `responding` nodes must have every commit that was acknowledged under `rule`.
+    fn has_commits_of(&self, rule: &super::SyncRule, responding: &Pledged, most_advanced: Position) -> bool {
+        let state = self.state;
+        // Ignore a node that has lost WAL since it was last chosen as primary: its position proves nothing.
+        let mut intact = responding.clone();
+        intact.retain(|node, _| {
+            self.position(*node)
+                .is_some_and(|at| !state.is_behind_its_grant(*node, at, rule.epoch))
+        });
+        // Either enough of the rule's nodes respond, or (from feature level 1) the most advanced node has reached
+        // the position at which a later primary was chosen, which includes all of this rule's commits.
+        rule.quorum().covered_by(&intact)
+            || (state.level > 0 && state.has_all_commits_of(rule.epoch, most_advanced))
     }
 }
 

@@ -1,8 +1,11 @@
-//! The one assessment of a node as the next primary, and the one ranking.
+//! Assesses and ranks the nodes as candidates for the next primary.
 //!
 //! Failovers, switchovers, site promotions, recoveries, hints and `pgctl status` all use [`Candidates::assess`]. They
-//! differ only in the findings that they accept. Nothing here affects which commits survive: the promotion gate decides
-//! whether a node may be promoted.
+//! differ only in the findings that they accept. Nothing here affects which commits survive: the safety checks of the
+//! *promotion gate* decide whether a node may be promoted.
+//!
+//! A *grant* is the log entry that names the primary (the *lease holder*) of the next *epoch*. The *takeover checks*
+//! are each agent's tests of what its node would need as a primary, such as its libraries and TLS files.
 
 use super::{Cause, ClusterState, EpochRecord, MemberKind, PrimaryCondition};
 use crate::ids::{Epoch, NodeId};

@@ -200,33 +200,47 @@ fn automation_is_on(state: &ClusterState, change: &EpochChange) -> Reason {
 /// Checks that the target node is eligible to become the primary.
 fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
     let name = state.name_of(change.to);
+    let blocked = |detail: String, hint: &str| check::TARGET_CAN_HOLD.blocked(detail, hint);
+    let Some(member) = state.members.get(&change.to) else {
+        return blocked(
+            format!("{name} is not a member"),
+            "Choose a node from \"pgctl list\".",
+        );
+    };
+    if member.kind == MemberKind::Witness {
+        return blocked(
+            format!("node \"{name}\" is a witness and has no data"),
+            "Choose a data node.",
+        );
+    }
+    if let Some(fence) = state.fenced.get(&change.to) {
+        let detail = format!("node \"{name}\" was fenced manually: {}", fence.reason);
+        return blocked(detail, &format!("Run \"pgctl unfence {name}\"."));
+    }
+
+    // Maintenance, and a tag such as `nofailover`, exclude a node only from automatic promotion.
     let is_manual = matches!(
         change.cause,
         Cause::Switchover | Cause::ManualFailover | Cause::Restore
     );
+    let is_automatic_promotion = !is_manual && !keeps_same_holder(state, change);
+    if is_automatic_promotion && state.maintenance.contains(&change.to) {
+        let hint = format!("Run \"pgctl member maintenance {name} off\".");
+        return blocked(format!("node \"{name}\" is in maintenance"), &hint);
+    }
     // At bootstrap no other node has data, so a tag that blocked this node would leave the cluster without a primary.
     let is_bootstrap = state.level > 0 && is_first_grant(state) && state.following.is_none();
-    match state.members.get(&change.to) {
-        None => check::TARGET_CAN_HOLD.blocked(format!("{name} is not a member"), "Choose a node from \"pgctl list\"."),
-        Some(member) if member.kind == MemberKind::Witness => check::TARGET_CAN_HOLD.blocked(format!("node \"{name}\" is a witness and has no data"), "Choose a data node."),
-        Some(_) if state.fenced.contains_key(&change.to) => check::TARGET_CAN_HOLD.blocked(format!(
-                "node \"{name}\" was fenced manually: {}",
-                state.fenced[&change.to].reason
-            ), format!("Run \"pgctl unfence {name}\".")),
-        Some(_)
-            if state.maintenance.contains(&change.to) && !is_manual && !keeps_same_holder(state, change) =>
-        {
-            check::TARGET_CAN_HOLD.blocked(format!("node \"{name}\" is in maintenance"), format!("Run \"pgctl member maintenance {name} off\"."))
-        }
-        // A tag such as `nofailover` excludes a node only from automatic promotion.
-        Some(_) => match state.no_failover_reason(change.to) {
-            Some(why) if !is_manual && !is_bootstrap && !keeps_same_holder(state, change) => check::TARGET_CAN_HOLD.blocked(format!("node \"{name}\" {why}"), format!(
-                    "To let it take over, run \"pgctl member tag {name} nofailover=false failover_priority={} delay=0\".",
-                    state.priority(change.to).max(1)
-                )),
-            _ => check::TARGET_CAN_HOLD.passed(format!("node \"{name}\" is a data node")),
-        },
+    if is_automatic_promotion
+        && !is_bootstrap
+        && let Some(why) = state.no_failover_reason(change.to)
+    {
+        let hint = format!(
+            "To let it take over, run \"pgctl member tag {name} nofailover=false failover_priority={} delay=0\".",
+            state.priority(change.to).max(1)
+        );
+        return blocked(format!("node \"{name}\" {why}"), &hint);
     }
+    check::TARGET_CAN_HOLD.passed(format!("node \"{name}\" is a data node"))
 }
 
 /// Checks that the old primary can no longer write: a majority of the voters has released its lease.
@@ -307,22 +321,7 @@ fn old_holder_is_off(state: &ClusterState, change: &EpochChange) -> Reason {
 /// Checks that the pledged nodes must have every commit that was acknowledged to a client, unless the loss was
 /// accepted.
 fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> Reason {
-    if is_first_grant(state) {
-        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.passed("no commit has been acknowledged yet");
-    }
-    // Tests can turn a safety rule off ("sabotage"), to show that they detect its absence.
-    if Rule::AcknowledgedCommitsAreKept.is_off() {
-        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.passed("sabotaged");
-    }
-    if keeps_same_holder(state, change) {
-        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT
-            .passed("the primary is unchanged and has all its commits");
-    }
-    if change.cause == Cause::Restore {
-        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT
-            .passed("the operator accepted the data loss by committing the restore");
-    }
-    if let Some(why) = accepted_loss(state, change) {
+    if let Some(why) = exemption_from_commit_proof(state, change) {
         return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.passed(why);
     }
     let pledged_nodes = pledged(change);
@@ -342,15 +341,7 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
             ),
         );
     }
-    // Leave out the nodes that have lost WAL since they were granted an epoch, because their positions prove nothing.
-    let intact_nodes_for = |quorum: &Quorum| {
-        let mut intact = pledged_nodes.clone();
-        intact.retain(|node, _| {
-            let position = change.released.get(node).and_then(Release::effective_position);
-            state.level == 0 || position.is_some_and(|at| !state.is_behind_its_grant(*node, at, quorum.epoch))
-        });
-        intact
-    };
+
     // A quorum describes the nodes that may have acknowledged a commit in one epoch. It is covered if a later grant
     // proves that its commits are present, or if the pledged nodes must include a node that has each commit.
     let is_covered = |quorum: &Quorum| {
@@ -359,7 +350,7 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
             _ => best_position
                 .is_some_and(|best_position| state.has_all_commits_of(quorum.epoch, best_position)),
         };
-        is_proved_by_later_grant || quorum.covered_by(&intact_nodes_for(quorum))
+        is_proved_by_later_grant || quorum.covered_by(&intact_nodes(state, change, quorum))
     };
     match Quorum::possible(rules)
         .into_iter()
@@ -370,8 +361,36 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
             node_names(state, pledged_nodes.into_keys())
         )),
         // Some commits may be missing. `uncovered` builds the failed check, with a message about this quorum.
-        Some(quorum) => uncovered(state, &quorum, &intact_nodes_for(&quorum), change.to),
+        Some(quorum) => uncovered(state, &quorum, &intact_nodes(state, change, &quorum), change.to),
     }
+}
+
+/// Returns why this grant need not prove that the pledged nodes have every acknowledged commit, if it need not.
+fn exemption_from_commit_proof(state: &ClusterState, change: &EpochChange) -> Option<String> {
+    let why = if is_first_grant(state) {
+        "no commit has been acknowledged yet"
+    } else if Rule::AcknowledgedCommitsAreKept.is_off() {
+        // Tests can turn a safety rule off ("sabotage"), to show that they detect its absence.
+        "sabotaged"
+    } else if keeps_same_holder(state, change) {
+        "the primary is unchanged and has all its commits"
+    } else if change.cause == Cause::Restore {
+        "the operator accepted the data loss by committing the restore"
+    } else {
+        return accepted_loss(state, change);
+    };
+    Some(why.to_owned())
+}
+
+/// Returns the pledged nodes, without those that have lost WAL since they were granted an epoch after the quorum's.
+/// Their positions prove nothing.
+fn intact_nodes(state: &ClusterState, change: &EpochChange, quorum: &Quorum) -> Pledged {
+    let mut intact = pledged(change);
+    intact.retain(|node, _| {
+        let position = change.released.get(node).and_then(Release::effective_position);
+        state.level == 0 || position.is_some_and(|at| !state.is_behind_its_grant(*node, at, quorum.epoch))
+    });
+    intact
 }
 
 /// The feature level from which a grant's proof states an accepted loss as a lower bound.

@@ -69,22 +69,30 @@ impl Quorum {
     pub fn possible(recorded: &[SyncRule]) -> Vec<Quorum> {
         let mut quorums: Vec<Quorum> = recorded.iter().map(Quorum::from_rule).collect();
         for same_primary in recorded.chunk_by(|a, b| a.primary == b.primary) {
-            let synchronous = || {
-                same_primary
-                    .iter()
-                    .filter(|rule| rule.k > 0)
-                    .map(Quorum::from_rule)
-            };
-            if let (Some(newest), Some(k)) = (
-                synchronous().next_back(),
-                synchronous().map(|quorum| quorum.k).min(),
-            ) && synchronous().count() > 1
-            {
-                let members = synchronous().flat_map(|quorum| quorum.members).collect();
-                quorums.push(Quorum { k, members, ..newest });
-            }
+            quorums.extend(Quorum::mixed(same_primary));
         }
         quorums
+    }
+
+    /// Returns the quorum with the lowest `k` and all members of `rules`, if several of them wait for a standby.
+    fn mixed(rules: &[SyncRule]) -> Option<Quorum> {
+        let synchronous: Vec<Quorum> = rules
+            .iter()
+            .filter(|rule| rule.k > 0)
+            .map(Quorum::from_rule)
+            .collect();
+        let [_, .., newest] = synchronous.as_slice() else {
+            return None;
+        };
+        Some(Quorum {
+            k: synchronous.iter().map(|quorum| quorum.k).min()?,
+            members: synchronous
+                .iter()
+                .flat_map(|quorum| &quorum.members)
+                .copied()
+                .collect(),
+            ..newest.clone()
+        })
     }
 
     /// Returns whether the pledged data directories must contain every commit that this quorum acknowledged.

@@ -18,6 +18,12 @@ use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
 use units::counted;
 
+/// The phase that an operator's command leads to, with the message that explains it.
+struct PhaseChange {
+    phase: RolloutPhase,
+    message: &'static str,
+}
+
 fn truncate_text(text: &str) -> String {
     text.chars().take(MESSAGE_MAX).collect()
 }
@@ -32,31 +38,10 @@ impl ClusterState {
     ) -> Outcome {
         match command {
             RolloutCommand::Start { plan } => self.start_rollout(request, plan, at),
-            RolloutCommand::Pause { id } => {
-                self.change_rollout_phase(id, at, |rollout| match rollout.phase {
-                    RolloutPhase::Running => Ok(Some((RolloutPhase::Paused, "paused by an operator"))),
-                    RolloutPhase::Paused => Ok(None),
-                    phase => Err(conflict(
-                        "not-running",
-                        format!("the rollout is in phase \"{}\"", phase.name()),
-                    )),
-                })
-            }
-            RolloutCommand::Resume { id } => {
-                self.change_rollout_phase(id, at, |rollout| match rollout.phase {
-                    RolloutPhase::Paused | RolloutPhase::Failed => {
-                        Ok(Some((RolloutPhase::Running, "resumed by an operator")))
-                    }
-                    RolloutPhase::Running => Ok(None),
-                    phase => Err(conflict(
-                        "not-paused",
-                        format!("the rollout is in phase \"{}\"", phase.name()),
-                    )),
-                })
-            }
+            RolloutCommand::Pause { id } => self.change_rollout_phase(id, at, pause),
+            RolloutCommand::Resume { id } => self.change_rollout_phase(id, at, resume),
             RolloutCommand::Abort { id, undo } => {
-                let undo = *undo;
-                self.change_rollout_phase(id, at, move |rollout| abort(rollout, undo))
+                self.change_rollout_phase(id, at, |rollout| abort(rollout, *undo))
             }
             // The remaining commands come from the executor.
             RolloutCommand::RecordIntent {
@@ -79,38 +64,22 @@ impl ClusterState {
                 epoch,
                 why,
                 begun,
-            } => self.step_failed(id, (*step, *begun), *epoch, why, at),
+            } => self.step_failed(id, *step, *begun, *epoch, why, at),
             RolloutCommand::Verified {
                 id,
                 epoch,
                 kept,
                 reverted,
-            } => self.record_verified_steps(id, *epoch, (*kept, *reverted), at),
-            // During an abort, the executor has removed the leftovers of the unfinished step. `left` describes any that
-            // it could not remove.
+            } => self.record_verified_steps(id, *epoch, *kept, *reverted, at),
             RolloutCommand::Cleaned {
                 id,
                 step,
                 epoch,
                 left,
-            } => self.apply_executor_change(id, *epoch, |rollout| {
-                if !matches!(rollout.phase, RolloutPhase::Aborting { .. }) || rollout.next_index() != *step {
-                    return Err(concurrent_change_error());
-                }
-                rollout.intent = None;
-                rollout.left = truncate_text(left);
-                Ok(Applied::Done)
-            }),
-            // During an abort with undo, the executor has reverted `step`, which must be the last completed one.
-            RolloutCommand::Undone { id, step, epoch } => self.apply_executor_change(id, *epoch, |rollout| {
-                if !matches!(rollout.phase, RolloutPhase::Aborting { undo: true })
-                    || rollout.next_index() != step.saturating_add(1)
-                {
-                    return Err(concurrent_change_error());
-                }
-                rollout.done.pop();
-                Ok(Applied::Done)
-            }),
+            } => self.apply_executor_change(id, *epoch, |rollout| record_cleanup(rollout, *step, left)),
+            RolloutCommand::Undone { id, step, epoch } => {
+                self.apply_executor_change(id, *epoch, |rollout| record_undo(rollout, *step))
+            }
             RolloutCommand::Finished {
                 id,
                 epoch,
@@ -214,10 +183,10 @@ impl ClusterState {
         &mut self,
         id: &RequestId,
         at: WallTime,
-        transition: impl FnOnce(&Rollout) -> Result<Option<(RolloutPhase, &'static str)>, Rejected>,
+        transition: impl FnOnce(&Rollout) -> Result<Option<PhaseChange>, Rejected>,
     ) -> Outcome {
         let rollout = self.current_rollout(id)?;
-        let Some((phase, message)) = transition(rollout)? else {
+        let Some(PhaseChange { phase, message }) = transition(rollout)? else {
             return Ok(Applied::Unchanged);
         };
         rollout.phase = phase;
@@ -268,7 +237,8 @@ impl ClusterState {
     fn step_failed(
         &mut self,
         id: &RequestId,
-        (step, begun): (u32, bool),
+        step: u32,
+        begun: bool,
         epoch: Epoch,
         why: &str,
         at: WallTime,
@@ -300,7 +270,8 @@ impl ClusterState {
         &mut self,
         id: &RequestId,
         epoch: Epoch,
-        (kept, reverted): (u32, bool),
+        kept: u32,
+        reverted: bool,
         at: WallTime,
     ) -> Outcome {
         let mut missing_steps = None;
@@ -393,9 +364,59 @@ fn record_intent(rollout: &mut Rollout, step: u32, epoch: Epoch, node: NodeId) -
     Ok(Applied::Done)
 }
 
+/// During an abort, records that the executor has removed the leftovers of the unfinished `step`. `left` describes any
+/// that it could not remove.
+fn record_cleanup(rollout: &mut Rollout, step: u32, left: &str) -> Outcome {
+    if !matches!(rollout.phase, RolloutPhase::Aborting { .. }) || rollout.next_index() != step {
+        return Err(concurrent_change_error());
+    }
+    rollout.intent = None;
+    rollout.left = truncate_text(left);
+    Ok(Applied::Done)
+}
+
+/// During an abort with undo, records that the executor has reverted `step`, which must be the last completed one.
+fn record_undo(rollout: &mut Rollout, step: u32) -> Outcome {
+    if !matches!(rollout.phase, RolloutPhase::Aborting { undo: true })
+        || rollout.next_index() != step.saturating_add(1)
+    {
+        return Err(concurrent_change_error());
+    }
+    rollout.done.pop();
+    Ok(Applied::Done)
+}
+
+fn pause(rollout: &Rollout) -> Result<Option<PhaseChange>, Rejected> {
+    match rollout.phase {
+        RolloutPhase::Running => Ok(Some(PhaseChange {
+            phase: RolloutPhase::Paused,
+            message: "paused by an operator",
+        })),
+        RolloutPhase::Paused => Ok(None),
+        phase => Err(conflict(
+            "not-running",
+            format!("the rollout is in phase \"{}\"", phase.name()),
+        )),
+    }
+}
+
+fn resume(rollout: &Rollout) -> Result<Option<PhaseChange>, Rejected> {
+    match rollout.phase {
+        RolloutPhase::Paused | RolloutPhase::Failed => Ok(Some(PhaseChange {
+            phase: RolloutPhase::Running,
+            message: "resumed by an operator",
+        })),
+        RolloutPhase::Running => Ok(None),
+        phase => Err(conflict(
+            "not-paused",
+            format!("the rollout is in phase \"{}\"", phase.name()),
+        )),
+    }
+}
+
 /// Returns the phase and message for an abort, or `None` if that abort is already in progress. With `undo`, every step
 /// that was started must be reversible.
-fn abort(rollout: &Rollout, undo: bool) -> Result<Option<(RolloutPhase, &'static str)>, Rejected> {
+fn abort(rollout: &Rollout, undo: bool) -> Result<Option<PhaseChange>, Rejected> {
     if rollout.phase.has_ended() {
         let message = format!("the rollout is in phase \"{}\"", rollout.phase.name());
         return Err(conflict("not-running", message));
@@ -425,5 +446,6 @@ fn abort(rollout: &Rollout, undo: bool) -> Result<Option<(RolloutPhase, &'static
     } else {
         "abort in progress"
     };
-    Ok(Some((RolloutPhase::Aborting { undo }, message)))
+    let phase = RolloutPhase::Aborting { undo };
+    Ok(Some(PhaseChange { phase, message }))
 }

@@ -278,6 +278,21 @@ pub enum SettingsError {
     Server { key: String, why: &'static str },
 }
 
+/// Checks that `value` is in `low..=high`. `range` describes that range in the error message.
+fn within(
+    key: &'static str,
+    value: u64,
+    low: u64,
+    high: u64,
+    range: &'static str,
+) -> Result<(), SettingsError> {
+    if (low..=high).contains(&value) {
+        Ok(())
+    } else {
+        Err(SettingsError::OutOfRange { key, value, range })
+    }
+}
+
 impl Settings {
     /// Returns whether agents of feature level 1 can read these settings.
     pub(super) fn is_known_to_level_1(&self) -> bool {
@@ -320,14 +335,13 @@ impl Settings {
                 arithmetic: broken.arithmetic,
             });
         }
-        // Checks that `value` is in `low..=high`. `range` describes that range in the error message.
-        let within = |key, value: u64, low: u64, high: u64, range| {
-            if (low..=high).contains(&value) {
-                Ok(())
-            } else {
-                Err(SettingsError::OutOfRange { key, value, range })
-            }
-        };
+        self.validate_failover_settings()?;
+        self.validate_schedules()?;
+        self.validate_backup_settings()?;
+        self.postgres.validate()
+    }
+
+    fn validate_failover_settings(&self) -> Result<(), SettingsError> {
         within(
             "timing.promise_ms",
             self.timing.promise_ms,
@@ -415,7 +429,10 @@ impl Settings {
             600_000,
             "100 to 600000",
         )?;
-        within("stonith_tries", u64::from(self.stonith_tries), 1, 100, "1 to 100")?;
+        within("stonith_tries", u64::from(self.stonith_tries), 1, 100, "1 to 100")
+    }
+
+    fn validate_schedules(&self) -> Result<(), SettingsError> {
         for (key, value) in [
             ("restart_schedule", &self.restart_schedule),
             ("backup_schedule", &self.backup_schedule),
@@ -430,6 +447,10 @@ impl Settings {
                 error,
             })?;
         }
+        Ok(())
+    }
+
+    fn validate_backup_settings(&self) -> Result<(), SettingsError> {
         let full_every = u64::from(self.backup_full_every);
         within("backup_full_every", full_every, 1, 100, "1 to 100")?;
         within(
@@ -476,7 +497,6 @@ impl Settings {
             0,
             1_000,
             "0 to 1000",
-        )?;
-        self.postgres.validate()
+        )
     }
 }

@@ -1,5 +1,12 @@
-//! Decides what a promotion does with each logical slot, from every grant since a primary last accepted writes. See
-//! "Logical consumers" in `docs/safety.md`.
+//! Decides what a promotion does with each logical replication slot. See "Logical consumers" in `docs/safety.md`.
+//!
+//! A standby keeps *copies* of the primary's slots, the *originals*. At its promotion, each copy is kept or dropped. A
+//! kept slot is *exposed* if its consumer may have received WAL that the new primary lacks. Such a consumer would skip
+//! the commits written in place of that WAL, so the new primary first leaves a *gap*: WAL that contains no commit.
+//!
+//! The decision considers every *grant* (the log entry that names the next primary, the *lease holder*) since a primary
+//! last accepted writes. The previous primary's slots are known from its last report (its *listing*), and from the
+//! *record* in the replicated state.
 
 use super::slot_record::SLOT_RECORD_LEVEL;
 use super::{Cause, ClusterState, EpochRecord, SyncMode, UNKNOWN_LOSS};
@@ -84,24 +91,8 @@ impl ClusterState {
         segment_size: u64,
     ) -> SlotPlan {
         let expected = self.expected_slots(previous);
-        let listing = previous.and_then(|pg| pg.slot_names.as_ref());
-        let is_unrecorded = |name: &String| {
-            self.level >= SLOT_RECORD_LEVEL
-                && !is_internal_slot(name)
-                && !self.logical_slots.contains_key(name)
-        };
-        let was_dropped = |name: &String, slot: &LocalSlot| match (listing, self.last_writable_grant()) {
-            (_, None) => false,
-            // The consumers have continued on another cluster meanwhile.
-            (_, Some(grant)) if grant.epoch <= self.granted_before => {
-                expected.contains(name) && self.granted_at.is_some_and(|at| at.timeline > grant.timeline)
-            }
-            // Either the listing or the record can be the newer one.
-            (Some(names), _) => (!names.contains(name) || is_unrecorded(name)) && !slot.is_newer_than_listing,
-            (None, _) => is_unrecorded(name),
-        };
         let mut plan = SlotPlan {
-            gap_start: self.granted_at.map(|it| it.lsn),
+            gap_start: self.granted_at.map(|position| position.lsn),
             ..SlotPlan::default()
         };
         let mut kept = BTreeSet::new();
@@ -116,7 +107,10 @@ impl ClusterState {
                 LocalSlotKind::UnusableCopy => true,
                 // The consumer of the previous primary's slot would continue at another consumer's position.
                 LocalSlotKind::Own => expected.contains(name),
-                LocalSlotKind::Copy => gap_bytes.is_none() || was_dropped(name, slot),
+                LocalSlotKind::Copy => {
+                    gap_bytes.is_none()
+                        || self.original_is_gone(name, slot, previous, expected.contains(name))
+                }
             };
             if is_dropped {
                 plan.dropped.insert(name.clone());
@@ -129,12 +123,12 @@ impl ClusterState {
                 plan.exposed.insert(name.clone());
             }
         }
-        let is_missing = |name: &&String| match is_table_sync_slot(name) {
-            // A major upgrade copies its tables again.
-            true => self.upgrade.is_none(),
-            false => !is_internal_slot(name) && own_names.is_some_and(|own| !own.contains(name)),
-        };
-        let others = listing.into_iter().flatten().filter(is_missing);
+
+        let listing = previous.and_then(|pg| pg.slot_names.as_ref());
+        let others = listing
+            .into_iter()
+            .flatten()
+            .filter(|name| self.is_missed_after_promotion(name, own_names));
         plan.lost = expected
             .iter()
             .copied()
@@ -143,6 +137,48 @@ impl ClusterState {
             .cloned()
             .collect();
         plan
+    }
+
+    /// Returns whether the original of the copy `slot` was dropped, or its consumer has moved on. `is_expected` is
+    /// whether the next primary should have a slot of this name.
+    fn original_is_gone(
+        &self,
+        name: &str,
+        slot: &LocalSlot,
+        previous: Option<&PgObservation>,
+        is_expected: bool,
+    ) -> bool {
+        let Some(last_writable) = self.last_writable_grant() else {
+            return false;
+        };
+        let was_standby_cluster = last_writable.epoch <= self.granted_before;
+        if was_standby_cluster {
+            // The consumers have continued on another cluster meanwhile.
+            let other_cluster_has_written = self
+                .granted_at
+                .is_some_and(|at| at.timeline > last_writable.timeline);
+            return is_expected && other_cluster_has_written;
+        }
+        let is_unrecorded = self.level >= SLOT_RECORD_LEVEL
+            && !is_internal_slot(name)
+            && !self.logical_slots.contains_key(name);
+        match previous.and_then(|pg| pg.slot_names.as_ref()) {
+            // Either the listing or the record can be the newer one.
+            Some(listing) => {
+                let is_listed = listing.iter().any(|listed| listed == name);
+                (!is_listed || is_unrecorded) && !slot.is_newer_than_listing
+            }
+            None => is_unrecorded,
+        }
+    }
+
+    /// Returns whether the previous primary's slot `name`, of any kind, counts as lost unless the plan keeps it.
+    fn is_missed_after_promotion(&self, name: &str, own_names: Option<&[String]>) -> bool {
+        if is_table_sync_slot(name) {
+            // A major upgrade copies its tables again.
+            return self.upgrade.is_none();
+        }
+        !is_internal_slot(name) && own_names.is_some_and(|own| !own.iter().any(|own_name| own_name == name))
     }
 
     /// Adds the outdated copies to `plan`, with the latest positions that `standbys` saw on the previous primary. Such a
@@ -178,33 +214,38 @@ impl ClusterState {
     /// Each failed promotion may have left a gap of its own that no standby received, and served a consumer beyond it.
     /// So every node must arrive at the same gaps.
     fn required_gap(&self, previous: Option<&PgObservation>, segment_size: u64) -> Option<u64> {
-        let loss = |grant: &EpochRecord| match (grant.may_have_lost_bytes, grant.cause) {
-            (None, _) => 0,
-            // `async` mode bounds the loss by a report from just before the failure. An operator may accept any loss.
-            (Some(bytes), Cause::Failover | Cause::Switchover) => bytes,
-            (Some(_), _) => UNKNOWN_LOSS,
-        };
-        let first = self.grants_since_writes().last()?;
-        let own_end = first.position.filter(|_| {
-            self.last_writable_grant()
-                .is_some_and(|it| it.holder == first.holder)
-        });
-        let first_end = self.end_before(first, previous).or(own_end.map(|it| it.lsn))?;
-        let (mut gap, mut reached) = (MIN_GAP_BYTES, first_end.0);
-        for grant in Vec::from_iter(self.grants_since_writes()).into_iter().rev() {
-            reached = reached.max(self.end_before(grant, None).map_or(0, |it| it.0));
-            let known_end = |fork: u64| Some(fork.checked_add(loss(grant))?.max(reached));
-            let Some(fork) = grant.position.map(|it| it.lsn.0) else {
-                reached = known_end(reached)?;
+        let oldest_first = Vec::from_iter(self.grants_since_writes()).into_iter().rev();
+        // The furthest LSN that any primary, or failed attempt at one, may have sent to a consumer so far.
+        let mut reached = self.end_of_last_writes(previous)?.0;
+        let mut gap = MIN_GAP_BYTES;
+        for grant in oldest_first {
+            reached = reached.max(self.end_before(grant, None).map_or(0, |end| end.0));
+            let Some(fork) = grant.position.map(|position| position.lsn.0) else {
+                reached = reached.checked_add(bounded_loss(grant))?;
                 continue;
             };
-            let end = known_end(fork)?.checked_add(MIN_GAP_BYTES)?;
-            gap = end - fork;
-            reached = end
+            let discarded_until = fork.checked_add(bounded_loss(grant))?.max(reached);
+            let gap_end = discarded_until.checked_add(MIN_GAP_BYTES)?;
+            gap = gap_end - fork;
+            reached = gap_end
                 .checked_add(PROMOTION_BYTES)?
                 .checked_next_multiple_of(segment_size)?;
         }
         (gap <= MAX_GAP_BYTES).then_some(gap)
+    }
+
+    /// Returns the end of the WAL of the primary that last accepted writes, if that is known.
+    fn end_of_last_writes(&self, previous: Option<&PgObservation>) -> Option<Lsn> {
+        let next_grant = self.grants_since_writes().last()?;
+        // If the same node was chosen again, its position at that grant is its own end.
+        let is_same_node = self
+            .last_writable_grant()
+            .is_some_and(|grant| grant.holder == next_grant.holder);
+        let own_end = next_grant
+            .position
+            .filter(|_| is_same_node)
+            .map(|position| position.lsn);
+        self.end_before(next_grant, previous).or(own_end)
     }
 
     /// Returns whether the consumer of a slot may have received WAL that the lease holder lacks.
@@ -252,5 +293,15 @@ impl ClusterState {
         let is_superseded =
             self.is_standby_cluster() && newest > self.last_writable_grant().map(|it| it.timeline);
         self.logical_slots.keys().filter(move |_| is_superseded)
+    }
+}
+
+/// Returns the most bytes of WAL whose loss `grant` has accepted, or `UNKNOWN_LOSS`.
+fn bounded_loss(grant: &EpochRecord) -> u64 {
+    match (grant.may_have_lost_bytes, grant.cause) {
+        (None, _) => 0,
+        // `async` mode bounds the loss by a report from just before the failure. An operator may accept any loss.
+        (Some(bytes), Cause::Failover | Cause::Switchover) => bytes,
+        (Some(_), _) => UNKNOWN_LOSS,
     }
 }

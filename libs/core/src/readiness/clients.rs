@@ -154,19 +154,20 @@ impl ClientRules {
         if own.iter().zip(primary).all(same_digest) {
             return Ok(());
         }
-        // Collect in reverse, so that the first of several equal entries determines the rank.
-        let ranks = primary.iter().enumerate().rev();
-        let ranks: BTreeMap<u32, usize> = ranks.map(|(rank, entry)| (entry.digest, rank)).collect();
-        let ranked: Vec<(&HbaEntry, Option<&usize>)> = self
-            .hba
-            .iter()
-            .zip(own.iter().map(|entry| ranks.get(&entry.digest)))
-            .collect();
-        for (at, (entry, rank)) in ranked.iter().enumerate().filter(|(_, (_, rank))| rank.is_some()) {
-            let mut misplaced = ranked[..at]
-                .iter()
-                .filter(|(_, other)| other.is_none() || other > rank);
-            if let Some((earlier, _)) = misplaced.find(|(earlier, _)| earlier.shadows(entry)) {
+        // An entry's rank is its index on the primary. The first of several equal entries determines it.
+        let mut ranks: BTreeMap<u32, usize> = BTreeMap::new();
+        for (rank, entry) in primary.iter().enumerate() {
+            ranks.entry(entry.digest).or_insert(rank);
+        }
+        let own_ranks = own.iter().map(|entry| ranks.get(&entry.digest).copied());
+        let ranked: Vec<(&HbaEntry, Option<usize>)> = self.hba.iter().zip(own_ranks).collect();
+        for (index, &(entry, rank)) in ranked.iter().enumerate() {
+            let Some(rank) = rank else { continue };
+            let shadowing = ranked[..index].iter().find(|(earlier, earlier_rank)| {
+                let is_misplaced = earlier_rank.is_none_or(|earlier_rank| earlier_rank > rank);
+                is_misplaced && earlier.shadows(entry)
+            });
+            if let Some((earlier, _)) = shadowing {
                 return Err(Problem::failed(
                     format!(
                         "line {} of pg_hba.conf applies method \"{}\" to clients for which the primary uses the \
@@ -222,10 +223,26 @@ fn require_entries(file: &str, own: &[EntryDigest], primary: &[EntryDigest]) -> 
     Err(Problem::failed(cause, COPY_ENTRY))
 }
 
+/// The IP addresses that an entry matches.
+#[derive(Clone, Copy)]
+struct Network {
+    address: u128,
+    /// For IPv4, the unused high bits are set.
+    mask: u128,
+    is_ipv4: bool,
+}
+
+impl Network {
+    fn overlaps(self, other: Network) -> bool {
+        let common_mask = self.mask & other.mask;
+        self.is_ipv4 == other.is_ipv4 && (self.address & common_mask) == (other.address & common_mask)
+    }
+}
+
 impl HbaEntry {
     /// Entries for single members have the same digest, because a node may list its own address or those of its peers.
     fn digest(&self, members: &[&str]) -> EntryDigest {
-        let is_one_host = self.network().is_none_or(|(_, mask, _)| mask == u128::MAX);
+        let is_one_host = self.network().is_none_or(|network| network.mask == u128::MAX);
         let network = match is_one_host && members.contains(&self.address.as_str()) {
             true => "a member".to_owned(),
             false => format!("{}/{}", self.address, self.netmask),
@@ -260,14 +277,19 @@ impl HbaEntry {
         format!("{} {}", self.method, options.join(" "))
     }
 
-    /// Returns the address, the mask with its unused high bits set, and whether they are IPv4. `None` for a host name or
-    /// a keyword.
-    fn network(&self) -> Option<(u128, u128, bool)> {
+    /// Returns `None` for a host name or a keyword.
+    fn network(&self) -> Option<Network> {
         match (self.address.parse().ok()?, self.netmask.parse().ok()?) {
-            (IpAddr::V4(address), IpAddr::V4(mask)) => {
-                Some((address.to_bits().into(), !u128::from(!mask.to_bits()), true))
-            }
-            (IpAddr::V6(address), IpAddr::V6(mask)) => Some((address.to_bits(), mask.to_bits(), false)),
+            (IpAddr::V4(address), IpAddr::V4(mask)) => Some(Network {
+                address: address.to_bits().into(),
+                mask: !u128::from(!mask.to_bits()),
+                is_ipv4: true,
+            }),
+            (IpAddr::V6(address), IpAddr::V6(mask)) => Some(Network {
+                address: address.to_bits(),
+                mask: mask.to_bits(),
+                is_ipv4: false,
+            }),
             _ => None,
         }
     }
@@ -282,9 +304,7 @@ impl HbaEntry {
             (one, other) => (one == "local") == (other == "local"),
         };
         let networks_overlap = match (self.network(), later.network()) {
-            (Some((one, mask, v4)), Some((other, other_mask, other_v4))) => {
-                v4 == other_v4 && (one ^ other) & mask & other_mask == 0
-            }
+            (Some(one), Some(other)) => one.overlaps(other),
             _ => true,
         };
         !is_harmless

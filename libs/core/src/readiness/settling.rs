@@ -1,4 +1,4 @@
-//! Hides problems that disappear within moments.
+//! Hides failures of a node's takeover checks that disappear within moments.
 //!
 //! A renewal job replaces a key before its certificate, and nodes apply a new `pg_hba.conf` entry at slightly different
 //! times. Neither is a fault, so a problem is reported only once it has lasted. A repair is reported immediately.
@@ -10,33 +10,56 @@ use std::time::Duration;
 
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
-/// The reported outcome of each check, and since when its actual outcome has been worse.
+/// The reported outcome of each check.
 #[derive(Debug, Default)]
-pub struct Settling(BTreeMap<Check, (CheckOutcome, Option<MonoTime>)>);
+pub struct Settling(BTreeMap<Check, Reported>);
+
+#[derive(Debug)]
+struct Reported {
+    outcome: CheckOutcome,
+    /// Since when the actual outcome has been worse.
+    worse_since: Option<MonoTime>,
+}
+
+impl Reported {
+    fn unfinished() -> Reported {
+        let why = "the check has not finished yet".to_owned();
+        Reported {
+            outcome: CheckOutcome::Unknown { why },
+            worse_since: None,
+        }
+    }
+
+    /// Adopts the `actual` outcome, unless it has been worse for less than `SETTLE_TIME`.
+    fn update(&mut self, actual: CheckOutcome, now: MonoTime) {
+        let since = self.worse_since.unwrap_or(now);
+        let is_worse = actual.severity() > self.outcome.severity();
+        if is_worse && now.since(since) < SETTLE_TIME {
+            self.worse_since = Some(since);
+        } else {
+            self.outcome = actual;
+            self.worse_since = None;
+        }
+    }
+}
 
 impl Settling {
     /// Returns the results to report, given the `latest` ones.
     pub fn update(&mut self, now: MonoTime, latest: Readiness) -> Readiness {
         let mut previous = std::mem::take(&mut self.0);
         for result in latest.results {
-            let (reported, worse_since) = previous.remove(&result.check).unwrap_or_else(|| {
-                let why = "the check has not finished yet".to_owned();
-                (CheckOutcome::Unknown { why }, None)
-            });
-            let since = worse_since.unwrap_or(now);
-            let entry = if result.outcome.severity() > reported.severity() && now.since(since) < SETTLE_TIME {
-                (reported, Some(since))
-            } else {
-                (result.outcome, None)
-            };
-            self.0.insert(result.check, entry);
+            let mut reported = previous
+                .remove(&result.check)
+                .unwrap_or_else(Reported::unfinished);
+            reported.update(result.outcome, now);
+            self.0.insert(result.check, reported);
         }
         let mut settled = Readiness {
             prevent_start: latest.prevent_start,
             ..Readiness::default()
         };
-        for (check, (outcome, _)) in &self.0 {
-            settled.record(*check, outcome.clone());
+        for (check, reported) in &self.0 {
+            settled.record(*check, reported.outcome.clone());
         }
         settled
     }

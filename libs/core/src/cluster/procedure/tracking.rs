@@ -12,7 +12,7 @@ use super::{
     ProcedureStatus,
 };
 use crate::cluster::{Cause, ClusterState, Command, JobOutcome, RolloutPhase};
-use crate::ids::NodeId;
+use crate::ids::{Epoch, NodeId};
 use crate::time::WallTime;
 use std::borrow::Cow;
 
@@ -50,6 +50,15 @@ fn new_record(id: u64, status: &ProcedureStatus, at: WallTime) -> ProcedureRecor
     }
 }
 
+/// Returns whether `command` is the `End` without a failure through which a reinitialization or a password rotation
+/// succeeds.
+fn reports_success(command: &Command, record: &ProcedureRecord) -> bool {
+    let Command::Procedure { action, .. } = command else {
+        return false;
+    };
+    matches!(&**action, ProcedureCommand::End { key, failure: None } if *key == record.key)
+}
+
 impl ProcedureRecord {
     /// Moves the record to `step`, and clears the error of the previous step.
     fn enter_step(&mut self, step: &str, at: WallTime) {
@@ -57,6 +66,25 @@ impl ProcedureRecord {
             step.clone_into(&mut self.step);
             self.step_since = at;
             self.error = None;
+        }
+    }
+
+    /// Records that the procedure has no step left. `epoch` is the cluster's current one.
+    fn conclude(&mut self, ending: Ending, epoch: Epoch, at: WallTime) {
+        self.paused = false;
+        match ending {
+            Ending::Promotion => {
+                self.awaited_epoch = Some(epoch);
+                self.enter_step("promoting", at);
+            }
+            Ending::Outcome(state, message) => {
+                self.error = None;
+                self.outcome = Some(ProcedureOutcome {
+                    state,
+                    message: truncate_text(&message),
+                    at,
+                });
+            }
         }
     }
 }
@@ -108,22 +136,8 @@ impl ClusterState {
             let Some(ending) = self.ending(record, command, failover_target, &event) else {
                 continue;
             };
-            let record = &mut self.procedures.records[index];
-            record.paused = false;
-            match ending {
-                Ending::Promotion => {
-                    record.awaited_epoch = Some(self.epoch);
-                    record.enter_step("promoting", at);
-                }
-                Ending::Outcome(state, message) => {
-                    record.error = None;
-                    record.outcome = Some(ProcedureOutcome {
-                        state,
-                        message: truncate_text(&message),
-                        at,
-                    });
-                }
-            }
+            let epoch = self.epoch;
+            self.procedures.records[index].conclude(ending, epoch, at);
         }
         for status in &active {
             self.update_record(status, at);
@@ -185,28 +199,39 @@ impl ClusterState {
         failover_target: Option<NodeId>,
         event: &str,
     ) -> Option<Ending> {
+        match record.awaited_epoch {
+            Some(epoch) => {
+                let state = self.promotion_result(epoch)?;
+                Some(Ending::Outcome(state, event.to_owned()))
+            }
+            None => Some(self.ending_of_steps(record, command, failover_target, event)),
+        }
+    }
+
+    /// Returns `Succeeded` once the node chosen for `epoch` is promoted, `Failed` if another node has become the
+    /// primary, and `None` until then.
+    fn promotion_result(&self, epoch: Epoch) -> Option<ProcedureState> {
+        let grant = self.history.iter().rfind(|past| past.epoch == epoch);
+        let is_still_chosen = grant.is_some_and(|grant| self.holder == Some(grant.holder));
+        if !is_still_chosen {
+            return Some(ProcedureState::Failed);
+        }
+        self.promotion.is_some().then_some(ProcedureState::Succeeded)
+    }
+
+    /// Determines the result of a procedure whose own steps `command` has ended.
+    fn ending_of_steps(
+        &self,
+        record: &ProcedureRecord,
+        command: &Command,
+        failover_target: Option<NodeId>,
+        event: &str,
+    ) -> Ending {
         let epoch_change = match command {
             Command::ChangeEpoch(change) => Some(change),
             _ => None,
         };
         let ended = |state, message: &str| Ending::Outcome(state, message.to_owned());
-        // The procedure succeeds once its chosen node is promoted, and fails if another node has become the primary.
-        if let Some(epoch) = record.awaited_epoch {
-            let holder_of = |epoch| {
-                self.history
-                    .iter()
-                    .rfind(|past| past.epoch == epoch)
-                    .map(|past| past.holder)
-            };
-            // `self.promotion` is set once the current epoch's primary has been promoted.
-            return match self.promotion {
-                _ if self.holder.is_none() || holder_of(epoch) != self.holder => {
-                    Some(ended(ProcedureState::Failed, event))
-                }
-                Some(_) => Some(ended(ProcedureState::Succeeded, event)),
-                None => None,
-            };
-        }
         // Only an operator's command has a request ID. If such a command ends a procedure early, it has canceled or
         // replaced it. Any other early end is a failure.
         let canceled_or_failed = match command.request() {
@@ -215,7 +240,7 @@ impl ClusterState {
         };
         // Each kind of procedure leaves its result in another part of the state.
         let request = record.key.request.as_str();
-        Some(match record.key.kind {
+        match record.key.kind {
             ProcedureKind::Switchover => match self
                 .last_switchover
                 .as_ref()
@@ -263,20 +288,15 @@ impl ClusterState {
                 None => ended(canceled_or_failed, event),
             },
             ProcedureKind::Reinit | ProcedureKind::PasswordRotation => {
-                // These succeed only through an `End` command without a failure.
-                let ended_by_success = matches!(command, Command::Procedure { action, .. }
-                    if matches!(&**action, ProcedureCommand::End { key, failure: None } if *key == record.key));
+                let state = if reports_success(command, record) {
+                    ProcedureState::Succeeded
+                } else {
+                    canceled_or_failed
+                };
                 // `end_obsolete_reinits` may have recorded a newer event than `event`.
                 let latest = self.events.back().map_or(event, |event| &event.text);
-                ended(
-                    if ended_by_success {
-                        ProcedureState::Succeeded
-                    } else {
-                        canceled_or_failed
-                    },
-                    latest,
-                )
+                ended(state, latest)
             }
-        })
+        }
     }
 }

@@ -1,4 +1,6 @@
-//! Describes the loss and the side effects of a recovery, for the operator who must confirm it.
+//! Describes the loss and the side effects of a recovery from a lost majority, for the operator who must confirm it.
+//!
+//! The *survivors* are the members that still respond, and the *source* is the one whose data is used.
 
 use super::Plan;
 use super::plan::{repositories, unreadable_repositories};
@@ -40,63 +42,79 @@ impl Plan {
     /// Lists what else changes or needs attention if the cluster continues as `successor`.
     #[must_use]
     pub fn notes(&self, successor: &ClusterState) -> Vec<String> {
+        let mut notes = self.configuration_notes();
+        notes.extend(self.data_notes());
+        notes.extend(self.promotion_notes(successor));
+        for procedure in self.state.procedures.unfinished() {
+            if successor.procedures.find(&procedure.key).is_none() {
+                let (id, kind) = (procedure.id, procedure.key.kind.name());
+                notes.push(format!("procedure {id} ({kind}) is aborted"));
+            }
+        }
+        let unreadable: BTreeMap<_, _> = unreadable_repositories(&self.survivors).collect();
+        for (name, error) in unreadable {
+            notes.push(format!("repository \"{name}\" is ignored: {error}"));
+        }
+        notes
+    }
+
+    fn configuration_notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        if self.record.is_some() {
+            notes.push("settings, tags and revocations are updated from the repository".to_owned());
+        }
+        let any_repository_has_record =
+            repositories(&self.survivors).any(|(_, repository)| repository.record.is_some());
+        if !any_repository_has_record {
+            let note = "settings and revocations that no survivor received are lost; check \"pgctl config show\" and \
+                        \"pgctl access list\"";
+            notes.push(note.to_owned());
+        }
+        notes
+    }
+
+    fn data_notes(&self) -> Vec<String> {
         let (state, source) = (&self.state, self.state.name_of(self.source));
-        let has_record = repositories(&self.survivors).any(|(_, it)| it.record.is_some());
-        let conditions = [
-            (
-                self.record.is_some(),
-                "settings, tags and revocations are updated from the repository",
-            ),
-            (
-                !has_record,
-                "settings and revocations that no survivor received are lost; check \"pgctl config show\" and \
-                 \"pgctl access list\"",
-            ),
-            (
-                self.trusted != self.position,
-                &format!("node \"{source}\" keeps the WAL that was written after a manual promotion"),
-            ),
-            (
-                !state.logical_slots.is_empty() && state.following.is_none(),
-                &format!(
-                    "the logical replication slots are dropped, because their consumers may have later commits: {}",
-                    Vec::from_iter(state.logical_slots.keys().map(String::as_str)).join(", ")
-                ),
-            ),
-            (state.pause.is_some(), "the pause of automatic failover ends"),
-            (
-                state.fenced.contains_key(&self.source),
-                &format!("node \"{source}\" is unfenced"),
-            ),
-            (
-                !state.restores.position_counts(self.source, self.position),
-                "the surviving data is from before the last in-place restore",
-            ),
-            (
-                state.following.is_some(),
-                "the cluster remains a standby cluster, and no node is promoted",
-            ),
-            (
-                successor.lacks_strict_standbys(),
-                "commits wait until enough standbys have joined, because \"sync_mode\" is strict",
-            ),
-        ];
-        let applicable = conditions.into_iter().filter(|(applies, _)| *applies);
-        let mut notes: Vec<String> = applicable.map(|(_, note)| note.to_owned()).collect();
+        let mut notes = Vec::new();
+        if self.trusted != self.position {
+            notes.push(format!(
+                "node \"{source}\" keeps the WAL that was written after a manual promotion"
+            ));
+        }
+        if !state.logical_slots.is_empty() && state.following.is_none() {
+            let slots = Vec::from_iter(state.logical_slots.keys().map(String::as_str)).join(", ");
+            notes.push(format!(
+                "the logical replication slots are dropped, because their consumers may have later commits: \
+                 {slots}"
+            ));
+        }
+        notes
+    }
+
+    /// Lists what affects the promotion of the source, and its first commits.
+    fn promotion_notes(&self, successor: &ClusterState) -> Vec<String> {
+        let (state, source) = (&self.state, self.state.name_of(self.source));
+        let mut notes = Vec::new();
+        if state.pause.is_some() {
+            notes.push("the pause of automatic failover ends".to_owned());
+        }
+        if state.fenced.contains_key(&self.source) {
+            notes.push(format!("node \"{source}\" is unfenced"));
+        }
+        if !state.restores.position_counts(self.source, self.position) {
+            notes.push("the surviving data is from before the last in-place restore".to_owned());
+        }
+        if state.following.is_some() {
+            notes.push("the cluster remains a standby cluster, and no node is promoted".to_owned());
+        }
+        if successor.lacks_strict_standbys() {
+            notes.push(
+                "commits wait until enough standbys have joined, because \"sync_mode\" is strict".to_owned(),
+            );
+        }
         if let Some(why) = successor.no_failover_reason(self.source) {
             notes.push(format!("node \"{source}\" is used although it {why}"));
         }
-        let ended = state
-            .procedures
-            .unfinished()
-            .filter(|it| successor.procedures.find(&it.key).is_none());
-        notes.extend(ended.map(|it| format!("procedure {} ({}) is aborted", it.id, it.key.kind.name())));
-        let unreadable: BTreeMap<_, _> = unreadable_repositories(&self.survivors).collect();
-        notes.extend(
-            unreadable
-                .iter()
-                .map(|(name, error)| format!("repository \"{name}\" is ignored: {error}")),
-        );
         notes
     }
 }

@@ -1,4 +1,8 @@
-//! Decides whether a recovery may proceed, and with which state and data.
+//! Decides whether a recovery from the loss of a majority may proceed, and with which state and data.
+//!
+//! The *survivors* are the members that still respond, and a `Survey` describes what each has. A *grant* is the log
+//! entry that names a primary and reserves a timeline for it. WAL on any other timeline comes from a manual promotion.
+//! A *mark* in a timeline's history file identifies the grant that started it.
 
 use super::{Refusal, RepositorySurvey, Survey, Surveys};
 use crate::cluster::{ClusterRecord, ClusterState};
@@ -146,43 +150,71 @@ fn choose_data(
     granted: &BTreeSet<TimelineId>,
     options: Options,
 ) -> Result<Choice, Refusal> {
-    let candidates = survivors.iter().filter_map(|(&node, survey)| {
-        let own = *survey.position.as_ref().ok()?;
-        let fetch = survey
-            .readable_repositories()
-            .filter_map(|(name, it)| Some((it.reachable?, name)))
-            .filter(|(end, _)| *end > own && options.repository_wal != RepositoryWal::None)
-            .max();
-        let position = fetch.map_or(own, |(end, _)| end);
-        // No grant continues a manual promotion's timeline, whatever the next number.
-        let is_granted = |end: &Position| granted.contains(&end.timeline);
-        let ends = survey.ends().chain([position]);
-        let ends = ends.take_while(|end| end.timeline <= state.timeline || is_granted(end));
-        let trusted = ends.filter(is_granted).max().unwrap_or_default();
-        let fitness = crate::cluster::Candidates::new(state, []).assess(node);
-        let rank = (trusted, trusted == position, fitness.rank, own, Reverse(node));
-        let fetch_from = fetch.map(|(_, name)| name.clone());
+    let choices = survivors.iter().filter_map(|(&node, survey)| {
+        let own_end = *survey.position.as_ref().ok()?;
         Some((
-            rank,
-            Choice {
-                source: node,
-                position,
-                trusted,
-                fetch_from,
-            },
+            own_end,
+            choice_for(node, survey, own_end, state, granted, options),
         ))
     });
-    let best = candidates.max_by_key(|(rank, _)| *rank);
-    best.map(|(_, choice)| choice).ok_or_else(|| {
-        let reasons = survivors.iter().filter_map(|(node, survey)| {
-            Some(format!(
-                "node \"{}\": {}",
-                state.name_of(*node),
-                survey.position.as_ref().err()?
-            ))
-        });
-        Refusal::NoData(reasons.collect::<Vec<_>>().join("; "))
-    })
+    let best = choices.max_by_key(|(own_end, choice)| {
+        let is_fully_trusted = choice.trusted == choice.position;
+        let fitness = crate::cluster::Candidates::new(state, []).assess(choice.source);
+        (
+            choice.trusted,
+            is_fully_trusted,
+            fitness.rank,
+            *own_end,
+            Reverse(choice.source),
+        )
+    });
+    match best {
+        Some((_, choice)) => Ok(choice),
+        None => Err(Refusal::NoData(describe_unusable_data(state, survivors))),
+    }
+}
+
+/// Determines how far `node`, whose WAL ends at `own_end`, would get with the archived WAL that it may fetch.
+fn choice_for(
+    node: NodeId,
+    survey: &Survey,
+    own_end: Position,
+    state: &ClusterState,
+    granted: &BTreeSet<TimelineId>,
+    options: Options,
+) -> Choice {
+    let may_fetch = options.repository_wal != RepositoryWal::None;
+    let furthest_repository = survey
+        .readable_repositories()
+        .filter_map(|(name, repository)| Some((repository.reachable?, name)))
+        .filter(|(end, _)| may_fetch && *end > own_end)
+        .max();
+    let position = furthest_repository.map_or(own_end, |(end, _)| end);
+
+    // No grant continues a manual promotion's timeline, whatever the next number.
+    let is_granted = |end: &Position| granted.contains(&end.timeline);
+    let before_manual_promotion = survey
+        .ends()
+        .chain([position])
+        .take_while(|end| end.timeline <= state.timeline || is_granted(end));
+    let trusted = before_manual_promotion
+        .filter(is_granted)
+        .max()
+        .unwrap_or_default();
+    Choice {
+        source: node,
+        position,
+        trusted,
+        fetch_from: furthest_repository.map(|(_, name)| name.clone()),
+    }
+}
+
+fn describe_unusable_data(state: &ClusterState, survivors: &Surveys) -> String {
+    let reasons = survivors.iter().filter_map(|(node, survey)| {
+        let why = survey.position.as_ref().err()?;
+        Some(format!("node \"{}\": {why}", state.name_of(*node)))
+    });
+    reasons.collect::<Vec<_>>().join("; ")
 }
 
 /// Returns the marks of the granted timelines. History files supply those of the grants that `state` lacks.

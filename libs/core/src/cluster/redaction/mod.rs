@@ -43,6 +43,20 @@ pub struct RedactedSettings {
     versions: Vec<(u64, BTreeMap<String, String>)>,
 }
 
+/// One entry of a setting in a retained version.
+struct StoredEntry<'a> {
+    version: u64,
+    /// The position of the entry in its setting, from 1.
+    number: usize,
+    text: &'a str,
+}
+
+impl StoredEntry<'_> {
+    fn placeholder(&self) -> String {
+        placeholder(self.version, self.number)
+    }
+}
+
 impl RedactedSettings {
     #[must_use]
     pub fn from_state(state: &ClusterState) -> RedactedSettings {
@@ -59,17 +73,17 @@ impl RedactedSettings {
         }
     }
 
-    /// Returns each retained entry of a setting as (version, 1-based entry number, text), oldest version first.
-    fn stored(&self, key: &str) -> Vec<(u64, usize, &str)> {
+    /// Returns each retained entry of a setting, oldest version first.
+    fn stored(&self, key: &str) -> Vec<StoredEntry<'_>> {
         let mut stored = Vec::new();
         for (version, values) in &self.versions {
-            if let Some(value) = values.get(key) {
-                stored.extend(
-                    entries(key, value)
-                        .into_iter()
-                        .zip(1..)
-                        .map(|(entry, number)| (*version, number, entry)),
-                );
+            let Some(value) = values.get(key) else { continue };
+            for (text, number) in entries(key, value).into_iter().zip(1..) {
+                stored.push(StoredEntry {
+                    version: *version,
+                    number,
+                    text,
+                });
             }
         }
         stored
@@ -81,9 +95,9 @@ impl RedactedSettings {
         let stored = self.stored(key);
         let redacted = entries(key, value).into_iter().zip(1..).map(|(entry, number)| {
             // Refer to the oldest stored entry with the same text, so that the placeholder is stable across versions.
-            let oldest = stored.iter().find(|(_, _, stored_entry)| *stored_entry == entry);
-            let (version, number) = oldest.map_or((version, number), |oldest| (oldest.0, oldest.1));
-            redact::setting_with(key, entry, &placeholder(version, number))
+            let oldest = stored.iter().find(|candidate| candidate.text == entry);
+            let reference = oldest.map_or_else(|| placeholder(version, number), StoredEntry::placeholder);
+            redact::setting_with(key, entry, &reference)
         });
         redacted.collect::<Vec<_>>().join("\n")
     }
@@ -125,24 +139,24 @@ impl RedactedSettings {
         let edited = entry.replace(entry_placeholder, MASK);
         let mut stored = self.stored(key);
         // Normally, the placeholder names the stored entry that has its secret.
-        if let Some((_, _, source)) = stored
+        if let Some(source) = stored
             .iter()
-            .find(|(version, number, _)| placeholder(*version, *number) == entry_placeholder)
+            .find(|source| source.placeholder() == entry_placeholder)
         {
-            return restore_secrets_from(key, &edited, source);
+            return restore_secrets_from(key, &edited, source.text);
         }
         // The placeholder has no version, or one that is no longer retained: keep the current secret.
-        let current = self.versions.last()?.0;
-        stored.retain(|(version, _, _)| *version == current);
+        let (current_version, _) = self.versions.last()?;
+        stored.retain(|source| source.version == *current_version);
         // Prefer the stored entries that equal the client's apart from their secrets. All candidates must give the same
         // result.
-        let unedited = |source: &str| redact::setting(key, source) == edited;
-        if stored.iter().any(|(_, _, source)| unedited(source)) {
-            stored.retain(|(_, _, source)| unedited(source));
+        let is_unedited = |source: &StoredEntry<'_>| redact::setting(key, source.text) == edited;
+        if stored.iter().any(is_unedited) {
+            stored.retain(is_unedited);
         }
         let mut candidates = stored
             .iter()
-            .filter_map(|(_, _, source)| restore_secrets_from(key, &edited, source));
+            .filter_map(|source| restore_secrets_from(key, &edited, source.text));
         let first = candidates.next()?;
         candidates.all(|other| other == first).then_some(first)
     }
