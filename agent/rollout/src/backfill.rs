@@ -47,21 +47,19 @@ pub(super) async fn execute(
     let worker = job.worker_session(step).await?;
     let key = PrimaryKey::load(&worker, spec.table).await?;
     let backfill_started = Instant::now();
-    let mut report = job.new_report();
-    let mut entry = match ledger_entry {
+    let entry = match ledger_entry {
         Some(entry) => entry,
         None => begin(job, number, &worker, &key, spec).await?,
     };
-    let rows_at_start = entry.rows;
     let mut confirm_session = job.agent_session().await?;
-    let mut batch_rows = INITIAL_BATCH_ROWS;
-    // How long the previous batch waited for the synchronous standbys. A long wait throttles the next batch.
-    let mut commit_ms = 0;
     let Some(bound) = entry.bound.clone() else {
         worker.rows(&ledger::mark_complete_sql(job, number)).await?;
-        report.note = "the table was empty".to_owned();
-        return Ok(report);
+        return Ok(StepReport {
+            note: "the table was empty".to_owned(),
+            ..job.new_report()
+        });
     };
+
     if replica_mode::is_requested(step) {
         replica_mode::allow(job, &worker).await?;
     }
@@ -74,24 +72,43 @@ pub(super) async fn execute(
         spec,
         bound: &bound,
     };
+    let mut report = run_batches(&batches, agent, &mut confirm_session, entry, backfill_started).await?;
+    if replica_mode::is_requested(step) {
+        replica_mode::disallow(agent).await?;
+    }
+    report.took_ms = elapsed_ms(backfill_started);
+    Ok(report)
+}
+
+/// Runs batches from the position in `entry` until no row remains, and adapts their size to how long they take.
+async fn run_batches(
+    batches: &Batches<'_>,
+    agent: &Db,
+    confirm_session: &mut Db,
+    mut entry: Entry,
+    backfill_started: Instant,
+) -> Result<StepReport, StepFailure> {
+    let (job, key) = (batches.job, batches.key);
+    let mut report = job.new_report();
+    let rows_at_start = entry.rows;
+    let mut batch_rows = INITIAL_BATCH_ROWS;
+    // How long the previous batch waited for the synchronous standbys. A long wait throttles the next batch.
+    let mut commit_ms = 0;
     loop {
         job.ensure_running()?;
         load::wait_until_low(job, agent, key.oid, commit_ms).await?;
+
         let started = Instant::now();
         let (outcome, stall_ms) =
-            lock_monitor::measure_stall(agent, worker.pid, batches.run(&entry, batch_rows)).await;
+            lock_monitor::measure_stall(agent, batches.worker.pid, batches.run(&entry, batch_rows)).await;
         report.stall_ms = report.stall_ms.max(stall_ms);
         let batch = match outcome? {
             BatchOutcome::Done(batch) => batch,
             BatchOutcome::Finished => break,
-            BatchOutcome::KeyChanged(rows) => return Err(key_changed(spec.table, rows)),
+            BatchOutcome::KeyChanged(rows) => return Err(key_changed(batches.spec.table, rows)),
             BatchOutcome::TimedOut => {
-                // Shrinking the batch isolates a locked row. Pause only once that row is the whole batch.
                 report.tries += 1;
-                if batch_rows == 1 {
-                    pause_for_locked_row(job, report.tries).await;
-                }
-                batch_rows = batch_rows.div_ceil(4);
+                batch_rows = shrink_after_timeout(job, batch_rows, report.tries).await;
                 continue;
             }
         };
@@ -99,10 +116,12 @@ pub(super) async fn execute(
         report.held_ms = report.held_ms.max(elapsed_ms(started));
         let limits = &job.rollout.plan.limits;
         batch_rows = next_batch_size(batch_rows, batch.update_ms, batch.ledger_update_ms, limits);
+
         // The batch committed only locally. Now wait for the synchronous standbys, without holding its row locks.
         let confirm_started = Instant::now();
-        ledger::confirm(&mut confirm_session, job, number).await?;
+        ledger::confirm(confirm_session, job, batches.number).await?;
         commit_ms = elapsed_ms(confirm_started);
+
         job.update_status(|status| {
             status.activity = "backfilling";
             status.detail = format!("{batch_rows} rows per batch");
@@ -112,12 +131,17 @@ pub(super) async fn execute(
             estimate_remaining_time(status, entry.rows - rows_at_start, backfill_started.elapsed());
         });
     }
-    if replica_mode::is_requested(step) {
-        replica_mode::disallow(agent).await?;
-    }
     report.rows = entry.rows;
-    report.took_ms = elapsed_ms(backfill_started);
     Ok(report)
+}
+
+/// Returns the size for the next attempt. Shrinking the batch isolates a locked row, so this pauses only once that row
+/// is the whole batch.
+async fn shrink_after_timeout(job: &Job, batch_rows: u64, tries: u32) -> u64 {
+    if batch_rows == 1 {
+        pause_for_locked_row(job, tries).await;
+    }
+    batch_rows.div_ceil(4)
 }
 
 fn key_changed(table: &str, rows: u64) -> StepFailure {

@@ -52,61 +52,97 @@ pub(super) async fn execute(
         return Ok(report);
     }
     worker.rows(&ledger::mark_started_sql(job, number)).await?;
-    // Alternate between inspecting the catalogs and acting on them, until nothing remains. Retries go through the same
-    // loop.
     let queue = LockQueue::new(job, agent, &worker, step).await?;
-    loop {
-        job.ensure_not_aborted()?;
-        let sql = match remaining_work(&worker, step).await? {
-            RemainingWork::Run(sql) => sql,
-            RemainingWork::Remove(invalid_indexes) => {
-                drop_indexes(job, &worker, agent, &invalid_indexes).await?;
-                continue;
-            }
-            RemainingWork::Nothing(note) => {
-                // The note applies only if this attempt has run no statement.
-                report.note = if report.tries == 0 { note } else { String::new() };
-                break;
-            }
-        };
-        // A step that would block other sessions waits for a good moment, and runs with a lock timeout.
-        if !step.may_wait_for_locks {
-            let timeout = queue.wait_for_turn(report.tries).await?;
-            worker.rows(&format!("SET lock_timeout = {timeout}")).await?;
-        }
-        report.tries += 1;
-        let tries = report.tries;
-        job.update_status(|status| {
-            status.activity = "running";
-            status.tries = tries;
-        });
-        let (result, stall_ms) = run_monitored(job, &worker, agent, &sql).await;
-        report.stall_ms = report.stall_ms.max(stall_ms);
-        let error = match result {
-            // The progress of these classes cannot be detected, so they are done once the statement succeeds.
-            Ok(()) if matches!(step.class, StepClass::Outside | StepClass::Reindex { .. }) => break,
-            // For the other classes, the next iteration confirms the result in the catalogs.
-            Ok(()) => continue,
-            Err(Interruption::Canceled) => return Err(StepFailure::Canceled),
-            Err(Interruption::Error(error)) => error,
-        };
-        match classify_sqlstate(error.code.as_deref()) {
-            // The lock was not granted in time, so pause and retry.
-            SqlErrorClass::LockUnavailable if !step.may_wait_for_locks => {
-                queue.back_off(tries, &error.message).await?;
-            }
-            // Without a lock timeout, this is a deadlock. Retry a few times.
-            SqlErrorClass::LockUnavailable if tries < MAX_DEADLOCK_ATTEMPTS => {}
-            SqlErrorClass::ConnectionLost => return Err(error.into()),
-            SqlErrorClass::LockUnavailable | SqlErrorClass::Permanent => {
-                clean_up_rejected_step(job, number, step, &worker, agent).await?;
-                return Err(StepFailure::Rejected(error.message));
-            }
-        }
-    }
+    let execution = Execution {
+        job,
+        number,
+        step,
+        worker: &worker,
+        agent,
+        queue,
+    };
+    execution.run_until_complete(&mut report).await?;
     worker.rows(&ledger::mark_complete_sql(job, number)).await?;
     report.took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     Ok(report)
+}
+
+/// A step whose start is recorded in the ledger.
+struct Execution<'a> {
+    job: &'a Job,
+    number: u32,
+    step: &'a RolloutStep,
+    worker: &'a Db,
+    agent: &'a Db,
+    queue: LockQueue<'a>,
+}
+
+impl Execution<'_> {
+    /// Alternates between inspecting the catalogs and acting on them, until nothing remains. Retries go through the
+    /// same loop.
+    async fn run_until_complete(&self, report: &mut StepReport) -> Result<(), StepFailure> {
+        // The progress of these classes cannot be detected, so they are done once the statement succeeds. For the
+        // others, the next iteration confirms the result in the catalogs.
+        let is_done_on_success = matches!(self.step.class, StepClass::Outside | StepClass::Reindex { .. });
+        loop {
+            self.job.ensure_not_aborted()?;
+            let sql = match remaining_work(self.worker, self.step).await? {
+                RemainingWork::Run(sql) => sql,
+                RemainingWork::Remove(invalid_indexes) => {
+                    drop_indexes(self.job, self.worker, self.agent, &invalid_indexes).await?;
+                    continue;
+                }
+                RemainingWork::Nothing(note) => {
+                    // The note applies only if this attempt has run no statement.
+                    report.note = if report.tries == 0 { note } else { String::new() };
+                    return Ok(());
+                }
+            };
+
+            self.begin_try(report).await?;
+            let (result, stall_ms) = run_monitored(self.job, self.worker, self.agent, &sql).await;
+            report.stall_ms = report.stall_ms.max(stall_ms);
+            match result {
+                Ok(()) if is_done_on_success => return Ok(()),
+                Ok(()) => {}
+                Err(Interruption::Canceled) => return Err(StepFailure::Canceled),
+                Err(Interruption::Error(error)) => self.handle_error(error, report.tries).await?,
+            }
+        }
+    }
+
+    /// Counts the next try. A step that would block other sessions first waits for a good moment, and gets a lock
+    /// timeout.
+    async fn begin_try(&self, report: &mut StepReport) -> Result<(), StepFailure> {
+        if !self.step.may_wait_for_locks {
+            let timeout = self.queue.wait_for_turn(report.tries).await?;
+            self.worker.rows(&format!("SET lock_timeout = {timeout}")).await?;
+        }
+        report.tries += 1;
+        let tries = report.tries;
+        self.job.update_status(|status| {
+            status.activity = "running";
+            status.tries = tries;
+        });
+        Ok(())
+    }
+
+    /// Succeeds if the statement that failed with `error` should be tried again.
+    async fn handle_error(&self, error: SqlError, tries: u32) -> Result<(), StepFailure> {
+        match classify_sqlstate(error.code.as_deref()) {
+            // The lock was not granted in time, so pause and retry.
+            SqlErrorClass::LockUnavailable if !self.step.may_wait_for_locks => {
+                self.queue.back_off(tries, &error.message).await
+            }
+            // Without a lock timeout, this is a deadlock. Retry a few times.
+            SqlErrorClass::LockUnavailable if tries < MAX_DEADLOCK_ATTEMPTS => Ok(()),
+            SqlErrorClass::ConnectionLost => Err(error.into()),
+            SqlErrorClass::LockUnavailable | SqlErrorClass::Permanent => {
+                clean_up_rejected_step(self.job, self.number, self.step, self.worker, self.agent).await?;
+                Err(StepFailure::Rejected(error.message))
+            }
+        }
+    }
 }
 
 /// Leaves no invalid index while the rollout waits for an operator. If the step had no effect, also removes the record

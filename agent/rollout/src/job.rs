@@ -204,12 +204,7 @@ impl Job {
         // A commit keeps its locks while it waits for standbys. This session therefore commits locally, and
         // `ledger::confirm` waits instead.
         let mut settings = vec!["synchronous_commit=local", "client_min_messages=warning"];
-        let search_path = step
-            .settings
-            .first()
-            .and_then(|it| it.strip_prefix(agent_core::rollout::DEFAULT_SEARCH_PATH));
-        let search_path = search_path.filter(|it| !it.contains(|c: char| c.is_whitespace() || c == '\\'));
-        let search_path = search_path.map(|value| format!("search_path={value}"));
+        let search_path = startup_search_path(step);
         settings.extend(search_path.as_deref());
         let database = &self.rollout.plan.database;
         let worker = Db::open(self.server.as_ref(), database, SqlRole::Rollout, &settings).await?;
@@ -237,4 +232,12 @@ impl Job {
         }
         Ok(())
     }
+}
+
+/// Returns the step's default `search_path` as a startup setting, unless its value would need escaping there.
+fn startup_search_path(step: &RolloutStep) -> Option<String> {
+    let first_setting = step.settings.first()?;
+    let value = first_setting.strip_prefix(agent_core::rollout::DEFAULT_SEARCH_PATH)?;
+    let needs_escaping = value.contains(|c: char| c.is_whitespace() || c == '\\');
+    (!needs_escaping).then(|| format!("search_path={value}"))
 }

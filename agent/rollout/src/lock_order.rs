@@ -1,7 +1,12 @@
-//! Gives all lock waits of an attempt one deadline, and learns in which order the application locks its tables.
+//! Helps a transactional step of a schema change to lock several tables. The step is tried repeatedly, and each try is
+//! an *attempt*.
 //!
-//! An attempt that holds one table and waits for another loses against every transaction that goes the other way. So the
-//! next attempt begins with the table at which the last one gave up.
+//! * [`WaitTimer`] limits the sum of an attempt's lock waits, whereas `lock_timeout` applies to each wait separately.
+//! * [`LockOrder`] learns in which order the application locks its tables. An attempt that holds one table and waits
+//!   for another loses against every transaction that locks them in the opposite order. So the next attempt first locks
+//!   the table on which the last one timed out.
+//!
+//! `agent` is the agent's monitoring session, and `pid` is the backend that runs the step.
 
 use super::sql::Db;
 use pg_client::{Row, RowError};
@@ -13,12 +18,22 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 /// After more work than this, locking a table at the start would block its users for too long.
 const MAX_WORK: Duration = Duration::from_millis(500);
 
+/// The lock waits of one attempt so far.
 #[derive(Default)]
 struct Waits {
     total: Duration,
-    /// The statement that requests the lock that was last awaited, and the work that had preceded the wait.
-    last: Option<(String, Duration)>,
+    /// `None` unless the most recent wait was for a table.
+    last: Option<TableWait>,
+    /// Whether `total` has exceeded its limit, so that the timer cancels the statement.
     has_canceled: bool,
+}
+
+/// A wait for a lock on a table.
+struct TableWait {
+    /// The `LOCK TABLE` statement that requests the same lock.
+    statement: String,
+    /// How long the attempt had run before, not counting its lock waits.
+    preceding_work: Duration,
 }
 
 /// The lock for which a backend is waiting.
@@ -56,11 +71,11 @@ impl AwaitedLock {
     }
 }
 
-/// Watches one attempt.
+/// Adds up the lock waits of one attempt.
 #[derive(Default)]
-pub(super) struct Watch(Mutex<Waits>);
+pub(super) struct WaitTimer(Mutex<Waits>);
 
-impl Watch {
+impl WaitTimer {
     fn waits(&self) -> std::sync::MutexGuard<'_, Waits> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -72,47 +87,60 @@ impl Watch {
     /// Cancels a wait of the backend `pid` once its waits add up to more than `limit`. Zero means no limit.
     pub(super) async fn enforce(&self, agent: &Db, pid: i32, limit: Duration) -> Infallible {
         let cancel = format!("SELECT pg_cancel_backend(pid) FROM pg_locks WHERE pid = {pid} AND NOT granted");
-        let (begun, mut sampled_at) = (Instant::now(), Instant::now());
+        let started = Instant::now();
+        let mut sampled_at = Instant::now();
         while !limit.is_zero() {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             let awaited = AwaitedLock::sample(agent, pid).await;
-            let interval = std::mem::replace(&mut sampled_at, Instant::now()).elapsed();
-            let is_over = awaited.is_some_and(|lock| {
-                let mut waits = self.waits();
-                waits.total += interval;
-                let work = begun.elapsed().saturating_sub(waits.total);
-                waits.last = lock.statement().map(|statement| (statement, work));
-                waits.has_canceled |= waits.total > limit;
-                waits.has_canceled
-            });
-            if is_over {
+            let interval = sampled_at.elapsed();
+            sampled_at = Instant::now();
+            let Some(lock) = awaited else { continue };
+            self.record_wait(&lock, interval, started, limit);
+            if self.has_canceled() {
                 // The lock timeout ends the wait otherwise.
                 let _ = agent.rows(&cancel).await;
             }
         }
         std::future::pending().await
     }
+
+    /// Counts the `interval` since the previous sample as a wait for `lock`. `started` is when the attempt began.
+    fn record_wait(&self, lock: &AwaitedLock, interval: Duration, started: Instant, limit: Duration) {
+        let mut waits = self.waits();
+        waits.total += interval;
+        let preceding_work = started.elapsed().saturating_sub(waits.total);
+        waits.last = lock.statement().map(|statement| TableWait {
+            statement,
+            preceding_work,
+        });
+        if waits.total > limit {
+            waits.has_canceled = true;
+        }
+    }
 }
 
 /// The locks with which the next attempt begins.
 #[derive(Default)]
 pub(super) struct LockOrder {
+    /// `LOCK TABLE` statements, in the order in which to run them.
     pub statements: Vec<String>,
-    /// Those that the rollout role may not run.
+    /// The statements that the rollout role may not run.
     refused: Vec<String>,
 }
 
 impl LockOrder {
-    pub(super) fn learn(&mut self, failed: &Watch) {
-        if let Some((lock, work)) = failed.waits().last.take()
-            && work <= MAX_WORK
-            && !self.refused.contains(&lock)
-        {
-            self.statements.retain(|other| *other != lock);
-            self.statements.insert(0, lock);
+    /// Moves the lock on which an attempt has failed to the front.
+    pub(super) fn learn(&mut self, failed: &WaitTimer) {
+        let Some(wait) = failed.waits().last.take() else {
+            return;
+        };
+        if wait.preceding_work <= MAX_WORK && !self.refused.contains(&wait.statement) {
+            self.statements.retain(|other| *other != wait.statement);
+            self.statements.insert(0, wait.statement);
         }
     }
 
+    /// Removes a statement that the server has rejected, and never learns it again.
     pub(super) fn forget(&mut self, lock: String) {
         self.statements.retain(|other| *other != lock);
         self.refused.push(lock);

@@ -1,5 +1,8 @@
-//! Reads which migration files a database has received: pgctl's own history, and the version tables of migration tools.
-//! `ddl::migrate` interprets both, and changes them through the steps of a rollout.
+//! Reads which migration files were applied to a database. There are two records: the *history*, which is pgctl's own
+//! `pgctl.migrations`, and the *version table* of a migration tool, such as `flyway_schema_history`.
+//!
+//! `ddl::migrate` interprets both, and changes them through the steps of a rollout (a multi-step schema change).
+//! `agent` is the agent's superuser session, and the *rollout role* is the role that executes schema changes.
 
 use super::job::StepFailure;
 use super::ledger;
@@ -88,12 +91,14 @@ pub(super) async fn collect(
     })
 }
 
+/// Returns the `bigint` keys of the advisory locks that are held in the database. They show a running migration tool.
 async fn advisory_locks_in(agent: &Db) -> Result<Vec<i64>, SqlError> {
     let sql = "SELECT DISTINCT classid::int8 << 32 | objid::int8 FROM pg_locks WHERE locktype = 'advisory' AND granted \
                AND objsubid = 1 AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
     agent.values(sql).await
 }
 
+/// Returns the history as JSON, or `None` if the database has none.
 async fn history(agent: &Db) -> Result<Option<String>, SqlError> {
     if !agent.value::<bool>(HAS_HISTORY).await? {
         return Ok(None);
@@ -108,40 +113,51 @@ async fn history(agent: &Db) -> Result<Option<String>, SqlError> {
     agent.optional_value("SELECT pgctl.migration_history()").await
 }
 
+/// Describes the version table with the SQL name `table`, which need not exist.
 async fn version_table(reader: &Db, table: &str) -> Result<wire::VersionTable, SqlError> {
+    // SQL expressions for the parts of the name, the name without its schema, and the table's OID.
     let table = literal(table);
     let parts = format!("pg_catalog.parse_ident({table})");
-    let (oid, bare) = (
-        format!("pg_catalog.to_regclass({table})"),
-        format!("({parts})[cardinality({parts})]"),
-    );
-    let name = format!(
+    let bare = format!("({parts})[cardinality({parts})]");
+    let oid = format!("pg_catalog.to_regclass({table})");
+
+    // A missing table gets the schema in which it would be created.
+    let qualified_name_sql = format!(
         "SELECT coalesce((SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = {oid}), \
          quote_ident(coalesce(({parts})[cardinality({parts}) - 1], current_schema(), 'public'))) || '.' || quote_ident({bare})"
     );
-    let name: String = reader.value(&name).await?;
-    let columns = format!(
+    let name: String = reader.value(&qualified_name_sql).await?;
+
+    let columns_sql = format!(
         "SELECT attname FROM pg_attribute WHERE attrelid = {oid} AND attnum > 0 AND NOT attisdropped"
     );
-    let columns = reader.values::<String>(&columns).await?;
-    let namesakes = format!(
+    let columns = reader.values::<String>(&columns_sql).await?;
+
+    // The namesakes are the tables of the same name in other schemas.
+    let namesakes_sql = format!(
         "SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class \
          WHERE relname = {bare} AND relkind = 'r' AND oid IS DISTINCT FROM {oid} ORDER BY 1"
     );
-    let namesakes = reader.values::<String>(&namesakes).await?;
-    // This is NULL if the table does not exist.
-    let is_readable =
-        format!("SELECT has_table_privilege({oid}, 'SELECT') AND NOT row_security_active({oid})");
-    let rows = if reader.optional_value::<bool>(&is_readable).await? == Some(true) {
-        let as_json = format!("SELECT coalesce(jsonb_agg(t.* ORDER BY to_jsonb(t.*)), '[]') FROM {name} t");
-        Some(reader.value::<String>(&as_json).await?)
-    } else {
-        None
-    };
+    let namesakes = reader.values::<String>(&namesakes_sql).await?;
+
+    let rows = rows_as_json(reader, &oid, &name).await?;
     Ok(wire::VersionTable {
         name,
         columns,
         rows,
         namesakes,
     })
+}
+
+/// Returns the rows of the table `name`, or `None` unless it exists and all of them are readable. `oid` is an SQL
+/// expression for its OID.
+async fn rows_as_json(reader: &Db, oid: &str, name: &str) -> Result<Option<String>, SqlError> {
+    // This is NULL if the table does not exist.
+    let is_readable =
+        format!("SELECT has_table_privilege({oid}, 'SELECT') AND NOT row_security_active({oid})");
+    if reader.optional_value::<bool>(&is_readable).await? != Some(true) {
+        return Ok(None);
+    }
+    let as_json = format!("SELECT coalesce(jsonb_agg(t.* ORDER BY to_jsonb(t.*)), '[]') FROM {name} t");
+    Ok(Some(reader.value::<String>(&as_json).await?))
 }

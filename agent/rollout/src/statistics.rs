@@ -1,5 +1,8 @@
-//! Rebuilds the planner statistics that a step has discarded, or that a new expression index lacks. Autovacuum would wait
-//! until a tenth of the rows has changed, and never analyzes a partitioned table.
+//! Runs `ANALYZE` after a step of a schema change, if the step has discarded a column's planner statistics or created
+//! an expression index, which has none yet. Autovacuum would wait until a tenth of the rows has changed, and never
+//! analyzes a partitioned table.
+//!
+//! `agent` is the agent's superuser session.
 
 use super::sql::Db;
 use agent_ports::SqlError;
@@ -8,7 +11,8 @@ use agent_ports::SqlError;
 pub(super) const LOCKED_RELATIONS: &str = "SELECT relation FROM pg_catalog.pg_locks WHERE relation IS NOT NULL \
     AND pid = pg_catalog.pg_backend_pid() AND mode IN ('AccessExclusiveLock', 'ShareLock')";
 
-/// The columns of some tables that had statistics.
+/// The columns that had statistics before the step, as the rows `(table OID, attribute number)` of a `VALUES` list.
+/// `None` if there were none.
 pub(super) struct Analyzed(Option<String>);
 
 impl Analyzed {
@@ -24,9 +28,11 @@ impl Analyzed {
         Ok(Analyzed(agent.optional_value::<String>(&sql).await?))
     }
 
-    /// The step has taken effect, so a failure is only logged.
+    /// Analyzes the tables that now lack statistics. The step has taken effect, so a failure is only logged.
     pub(super) async fn rebuild(self, agent: &Db) {
         let Some(columns) = self.0 else { return };
+        // A table is `stale` if a column has lost its statistics, or an expression index has none. Analyzing a
+        // partitioned table covers its partitions, so those are omitted.
         let sql = format!(
             "WITH had (rel, num) AS (VALUES {columns}), stale AS ( \
                SELECT rel FROM had JOIN pg_attribute ON attrelid = rel AND attnum = num AND NOT attisdropped \
@@ -36,16 +42,7 @@ impl Analyzed {
              SELECT rel::regclass FROM stale JOIN pg_class c ON c.oid = rel WHERE relkind IN ('r', 'p', 'm') AND NOT EXISTS ( \
                SELECT FROM pg_partition_ancestors(rel) a WHERE a.relid <> rel AND a.relid IN (SELECT rel FROM stale))"
         );
-        let analyze = async {
-            for table in agent.values::<String>(&sql).await? {
-                let timeouts = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = '30s'";
-                agent
-                    .run(&format!("BEGIN; {timeouts}; ANALYZE {table}; COMMIT"))
-                    .await?;
-            }
-            Ok::<(), SqlError>(())
-        };
-        if let Err(error) = analyze.await {
+        if let Err(error) = analyze_tables(agent, &sql).await {
             tracing::warn!(
                 error = error.message,
                 "could not rebuild the statistics of a changed table; run ANALYZE"
@@ -53,4 +50,15 @@ impl Analyzed {
             let _ = agent.rows("ROLLBACK").await;
         }
     }
+}
+
+/// Analyzes each table that the query `tables_sql` returns.
+async fn analyze_tables(agent: &Db, tables_sql: &str) -> Result<(), SqlError> {
+    let timeouts = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = '30s'";
+    for table in agent.values::<String>(tables_sql).await? {
+        agent
+            .run(&format!("BEGIN; {timeouts}; ANALYZE {table}; COMMIT"))
+            .await?;
+    }
+    Ok(())
 }

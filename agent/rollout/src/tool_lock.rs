@@ -1,4 +1,7 @@
-//! Holds the advisory lock of a migration tool while a rollout runs, so that the tool does not run the same files.
+//! Holds the advisory locks of a migration tool, such as Flyway or goose, while a rollout (a multi-step schema change)
+//! applies that tool's files. The tool then cannot run the same files concurrently.
+//!
+//! Each step has its own session, so a separate session holds the locks from one step to the next.
 
 use super::job::{Job, StepFailure};
 use super::sql::Db;
@@ -10,59 +13,80 @@ use tokio::sync::Mutex;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The session that holds the locks, with its rollout.
+/// The locks that this agent holds, if any.
 #[derive(Default)]
-pub(super) struct ToolLock(Mutex<Option<(RequestId, Db)>>);
+pub(super) struct ToolLock(Mutex<Option<HeldLocks>>);
 
-fn keys(job: &Job) -> Vec<i64> {
-    let settings = job
-        .rollout
-        .plan
-        .steps
-        .iter()
-        .take(1)
-        .flat_map(|step| &step.settings);
-    let lists = settings.filter_map(|setting| setting.strip_prefix(TOOL_LOCKS));
-    lists
-        .flat_map(|list| list.trim_matches('\'').split(','))
-        .filter_map(|key| key.parse().ok())
-        .collect()
+/// The session that holds the locks for a rollout. Dropping it releases them.
+struct HeldLocks {
+    rollout: RequestId,
+    session: Db,
+}
+
+/// Returns the keys of the locks. The plan has them in a setting of its first step, as a quoted, comma-separated list.
+fn lock_keys(job: &Job) -> Vec<i64> {
+    let Some(first_step) = job.rollout.plan.steps.first() else {
+        return Vec::new();
+    };
+    let mut keys = Vec::new();
+    for setting in &first_step.settings {
+        if let Some(quoted_list) = setting.strip_prefix(TOOL_LOCKS) {
+            let list = quoted_list.trim_matches('\'').split(',');
+            keys.extend(list.filter_map(|key| key.parse::<i64>().ok()));
+        }
+    }
+    keys
+}
+
+/// Polls until `session` has the lock `key`. Fails once the plan's time limit for locks has passed since `started`.
+async fn wait_for_lock(job: &Job, session: &Db, key: i64, started: Instant) -> Result<(), StepFailure> {
+    // A waiting session would have a snapshot, for which the tool's concurrent index build would wait in turn.
+    let try_lock = format!("SELECT pg_try_advisory_lock({key})");
+    while !session.value::<bool>(&try_lock).await? {
+        job.ensure_running()?;
+        let why = format!("another migration tool holds advisory lock {key}");
+        if started.elapsed().as_secs() >= job.rollout.plan.limits.lock_budget_s {
+            return Err(StepFailure::Blocked(why));
+        }
+        job.update_status(|status| {
+            status.activity = "waiting-for-lock";
+            status.detail = why;
+        });
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 impl ToolLock {
     /// Takes the locks that the plan names, unless they are held.
     pub(super) async fn acquire(&self, job: &Job) -> Result<(), StepFailure> {
-        let (keys, mut held) = (keys(job), self.0.lock().await);
-        if let Some((rollout, session)) = held.take()
-            && rollout == job.rollout.id
-            && session.rows("SELECT").await.is_ok()
+        let keys = lock_keys(job);
+        let mut held = self.0.lock().await;
+        // Keep the locks of an earlier step if their session still responds.
+        if let Some(locks) = held.take()
+            && locks.rollout == job.rollout.id
+            && locks.session.rows("SELECT").await.is_ok()
         {
-            *held = Some((rollout, session));
+            *held = Some(locks);
             return Ok(());
         }
         if keys.is_empty() {
             return Ok(());
         }
-        let (session, begun) = (job.agent_session().await?, Instant::now());
+
+        let session = job.agent_session().await?;
+        let started = Instant::now();
         for key in keys {
-            // A waiting session would have a snapshot, for which the tool's concurrent index build would wait in turn.
-            while !session
-                .value::<bool>(&format!("SELECT pg_try_advisory_lock({key})"))
-                .await?
-            {
-                job.ensure_running()?;
-                let why = format!("another migration tool holds advisory lock {key}");
-                if begun.elapsed().as_secs() >= job.rollout.plan.limits.lock_budget_s {
-                    return Err(StepFailure::Blocked(why));
-                }
-                job.update_status(|status| (status.activity, status.detail) = ("waiting-for-lock", why));
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+            wait_for_lock(job, &session, key, started).await?;
         }
-        *held = Some((job.rollout.id.clone(), session));
+        *held = Some(HeldLocks {
+            rollout: job.rollout.id.clone(),
+            session,
+        });
         Ok(())
     }
 
+    /// Releases the locks, unless a step is using their session at this moment.
     pub(super) fn release(&self) {
         if let Ok(mut held) = self.0.try_lock() {
             *held = None;
@@ -77,7 +101,7 @@ impl ToolLock {
             AND step.application_name = 'pgctl-rollout' AND tool.pid = ANY (pg_blocking_pids(step.pid))";
         loop {
             tokio::time::sleep(5 * POLL_INTERVAL).await;
-            if let Some((_, session)) = &*self.0.lock().await {
+            if let Some(HeldLocks { session, .. }) = &*self.0.lock().await {
                 // The next step notices a lost session.
                 let _ = session.rows(CANCEL).await;
             }

@@ -9,7 +9,7 @@
 use super::job::{Job, StepFailure};
 use super::ledger;
 use super::lock_monitor;
-use super::lock_order::{LockOrder, Watch};
+use super::lock_order::{LockOrder, WaitTimer};
 use super::lock_queue::LockQueue;
 use super::sql::Db;
 use super::statistics::{Analyzed, LOCKED_RELATIONS};
@@ -20,6 +20,10 @@ use std::time::{Duration, Instant};
 
 /// Also removes the session state that survives a rollback, so that the next attempt starts like the first.
 const ROLL_BACK_ATTEMPT: &str = "ROLLBACK; DEALLOCATE ALL; SELECT pg_catalog.pg_advisory_unlock_all()";
+
+/// The value of `lock_timeout` that disables it.
+const NO_LOCK_TIMEOUT: u64 = 0;
+const QUERY_CANCELED: &str = "57014";
 
 /// Runs the step until it commits, and reports how long it held its locks and blocked other sessions.
 pub(super) async fn execute(
@@ -35,7 +39,7 @@ pub(super) async fn execute(
     loop {
         job.ensure_running()?;
         let timeout = if step.may_wait_for_locks {
-            0
+            NO_LOCK_TIMEOUT
         } else {
             queue.wait_for_turn(report.tries).await?
         };
@@ -47,22 +51,17 @@ pub(super) async fn execute(
             status.detail.clear();
         });
         let started = Instant::now();
-        let watch = Watch::default();
+        let timer = WaitTimer::default();
         let attempt = Attempt {
             job,
             number,
             worker: &worker,
             agent,
-            watch: &watch,
+            timer: &timer,
             lock_timeout_ms: timeout,
         };
-        let attempt = async {
-            tokio::select! {
-                outcome = attempt.run(&mut order, &statements) => outcome,
-                never = watch.enforce(agent, worker.pid, Duration::from_millis(timeout)) => match never {},
-            }
-        };
-        let (outcome, stall) = lock_monitor::measure_stall(agent, worker.pid, attempt).await;
+        let run = attempt.run_with_deadline(&mut order, &statements);
+        let (outcome, stall) = lock_monitor::measure_stall(agent, worker.pid, run).await;
         report.stall_ms = report.stall_ms.max(stall);
         let held_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         if !step.may_wait_for_locks {
@@ -77,7 +76,7 @@ pub(super) async fn execute(
                 return Ok(report);
             }
             Err(AttemptError::Locked(why)) => {
-                order.learn(&watch);
+                order.learn(&timer);
                 queue.back_off(report.tries, &why).await?;
             }
             Err(AttemptError::Failed(failure)) => return Err(failure),
@@ -103,24 +102,30 @@ struct Attempt<'a> {
     number: u32,
     worker: &'a Db,
     agent: &'a Db,
-    watch: &'a Watch,
-    /// Zero disables the timeout.
+    timer: &'a WaitTimer,
+    /// Limits each lock wait, and also their sum, unless it is [`NO_LOCK_TIMEOUT`].
     lock_timeout_ms: u64,
 }
 
 impl Attempt<'_> {
+    /// Runs the transaction while the timer limits the sum of its lock waits.
+    async fn run_with_deadline(
+        &self,
+        order: &mut LockOrder,
+        statements: &[String],
+    ) -> Result<Analyzed, AttemptError> {
+        let limit = Duration::from_millis(self.lock_timeout_ms);
+        tokio::select! {
+            outcome = self.run(order, statements) => outcome,
+            never = self.timer.enforce(self.agent, self.worker.pid, limit) => match never {},
+        }
+    }
+
+    /// Runs the transaction. Returns the columns that had planner statistics, which the step may have discarded.
     async fn run(&self, order: &mut LockOrder, statements: &[String]) -> Result<Analyzed, AttemptError> {
         let set_timeout = format!("SET LOCAL lock_timeout = {}", self.lock_timeout_ms);
         self.execute(&format!("BEGIN; {set_timeout}")).await?;
-        for lock in order.statements.clone() {
-            match self.execute(&lock).await {
-                Err(AttemptError::Failed(StepFailure::Rejected(why))) => {
-                    order.forget(lock);
-                    return Err(AttemptError::Locked(why));
-                }
-                result => drop(result?),
-            }
-        }
+        self.lock_in_order(order).await?;
         for sql in statements {
             // A statement can change the timeout, as `RESET ALL` does. The newline ends a trailing comment.
             self.execute(&format!("{sql}\n; {set_timeout}")).await?;
@@ -138,22 +143,40 @@ impl Attempt<'_> {
         Ok(analyzed)
     }
 
+    /// Takes the locks that earlier attempts could not get. If the server rejects a `LOCK` statement, the next attempt
+    /// omits it.
+    async fn lock_in_order(&self, order: &mut LockOrder) -> Result<(), AttemptError> {
+        for lock in order.statements.clone() {
+            match self.execute(&lock).await {
+                Ok(_) => {}
+                Err(AttemptError::Failed(StepFailure::Rejected(why))) => {
+                    order.forget(lock);
+                    return Err(AttemptError::Locked(why));
+                }
+                Err(other) => return Err(other),
+            }
+        }
+        Ok(())
+    }
+
     /// Rolls the attempt back if `sql` fails.
     async fn execute(&self, sql: &str) -> Result<Rows, AttemptError> {
         let error = match self.worker.run(sql).await {
             Ok(rows) => return Ok(rows),
             Err(error) => error,
         };
-        let is_canceled = self.watch.has_canceled() && error.code.as_deref() == Some("57014");
+        let is_canceled_by_timer = self.timer.has_canceled() && error.code.as_deref() == Some(QUERY_CANCELED);
         let error_class = classify_sqlstate(error.code.as_deref());
-        if error_class != SqlErrorClass::ConnectionLost || is_canceled {
+        if error_class != SqlErrorClass::ConnectionLost || is_canceled_by_timer {
             self.worker
                 .rows(ROLL_BACK_ATTEMPT)
                 .await
                 .map_err(StepFailure::from)?;
         }
         Err(match error_class {
-            _ if is_canceled => AttemptError::Locked("canceling statement due to lock timeout".to_owned()),
+            _ if is_canceled_by_timer => {
+                AttemptError::Locked("canceling statement due to lock timeout".to_owned())
+            }
             SqlErrorClass::LockUnavailable => AttemptError::Locked(error.message),
             SqlErrorClass::ConnectionLost | SqlErrorClass::Permanent => StepFailure::from(error).into(),
         })

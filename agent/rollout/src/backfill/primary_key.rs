@@ -37,6 +37,30 @@ impl KeyColumn {
     }
 }
 
+/// Where a row's key must be, relative to a stored key.
+#[derive(Clone, Copy)]
+enum Comparison {
+    After,
+    UpTo,
+}
+
+impl Comparison {
+    fn operator(self) -> &'static str {
+        match self {
+            Comparison::After => ">",
+            Comparison::UpTo => "<=",
+        }
+    }
+
+    /// Returns the operator that excludes equal values.
+    fn strict_operator(self) -> &'static str {
+        match self {
+            Comparison::After => ">",
+            Comparison::UpTo => "<",
+        }
+    }
+}
+
 impl PrimaryKey {
     pub async fn load(worker: &Db, table: &str) -> Result<PrimaryKey, StepFailure> {
         let table_name = table.strip_prefix("ONLY ").unwrap_or(table);
@@ -104,31 +128,54 @@ impl PrimaryKey {
         format!("ARRAY[{}]", texts.join(", "))
     }
 
-    /// Compares the key with one that is stored as a text array, in the order of the index. `sign` is `<` or `>`, and
-    /// `last` is the operator for the last column.
-    fn comparison(&self, sign: &str, last: &str, array: &str) -> String {
-        let array = literal(array);
+    /// Returns a condition that compares a row's key with `stored_key`, in the order of the index.
+    fn compare_sql(&self, comparison: Comparison, stored_key: &str) -> String {
+        let values = self.typed_values(stored_key);
+        match &self.operator_schemas {
+            None => format!(
+                "({}) {} ({})",
+                self.column_list(),
+                comparison.operator(),
+                values.join(", ")
+            ),
+            // Without its schema, an operator would be missing, or that of another type with another order. A row
+            // comparison can name only one schema.
+            Some(schemas) => self.compare_by_column_sql(comparison, schemas, &values),
+        }
+    }
+
+    /// Returns an expression for each element of `stored_key`, cast to the type of its column.
+    fn typed_values(&self, stored_key: &str) -> Vec<String> {
+        let array = literal(stored_key);
         let value = |(at, ty): (usize, &String)| format!("(({array}::text[])[{}])::{ty}", at + 1);
-        let values = Vec::from_iter(self.types.iter().enumerate().map(value));
-        let Some(schemas) = &self.operator_schemas else {
-            return format!("({}) {last} ({})", self.column_list(), values.join(", "));
-        };
-        // Without its schema, an operator would be missing, or that of another type with another order. A row
-        // comparison can name only one schema.
-        let columns = self.columns.iter().zip(schemas).zip(&values).rev();
-        columns.fold(String::new(), |rest, ((column, schema), value)| {
+        self.types.iter().enumerate().map(value).collect()
+    }
+
+    /// Expands a row comparison, with schema-qualified operators. For example, `(a, b) > (1, 2)` becomes
+    /// `a >= 1 AND (a > 1 OR b > 2)`. The condition is built from the last column backward.
+    fn compare_by_column_sql(&self, comparison: Comparison, schemas: &[String], values: &[String]) -> String {
+        let strict = comparison.strict_operator();
+        let or_equal = format!("{strict}=");
+        let mut condition: Option<String> = None;
+        for ((column, schema), value) in self.columns.iter().zip(schemas).zip(values).rev() {
             let test = |operator: &str| format!("{column} OPERATOR({schema}.{operator}) {value}");
-            match rest.is_empty() {
-                true => test(last),
-                false => format!("{} AND ({} OR {rest})", test(&format!("{sign}=")), test(sign)),
-            }
-        })
+            condition = Some(match condition {
+                None => test(comparison.operator()),
+                Some(later_columns) => {
+                    format!("{} AND ({} OR {later_columns})", test(&or_equal), test(strict))
+                }
+            });
+        }
+        condition.unwrap_or_default()
     }
 
     /// Returns a `WHERE` condition for the keys in the range (`after_key`, `up_to`].
     pub fn range_condition(&self, after_key: Option<&str>, up_to: &str) -> String {
-        let after = after_key.map(|key| format!(" AND {}", self.comparison(">", ">", key)));
-        self.comparison("<", "<=", up_to) + &after.unwrap_or_default()
+        let upper = self.compare_sql(Comparison::UpTo, up_to);
+        match after_key {
+            Some(key) => format!("{upper} AND {}", self.compare_sql(Comparison::After, key)),
+            None => upper,
+        }
     }
 }
 
