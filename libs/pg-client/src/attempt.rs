@@ -65,19 +65,8 @@ impl Target {
                     Ok(connection) => return Ok(connection),
                     Err(error) => error.for_database(self.get("dbname").unwrap_or_default()),
                 };
-                host_errors.push(match &host.location {
-                    HostLocation::Address(address) => format!("{address}:{}: {last_error}", host.port),
-                    HostLocation::Socket(_) if host.name.starts_with('@') => {
-                        format!("{}: {last_error}", host.name)
-                    }
-                    HostLocation::Socket(directory) => {
-                        format!("{}: {last_error}", socket_path(directory, host.port).display())
-                    }
-                });
-                // Continue only if this host is starting or stopping, is unreachable, or has the wrong role.
-                if !last_error.is_not_ready()
-                    && !matches!(last_error, Error::Unreachable(_) | Error::WrongRole(_))
-                {
+                host_errors.push(format!("{}: {last_error}", describe_host(host)));
+                if !allows_next_host(&last_error) {
                     break 'rounds;
                 }
             }
@@ -189,11 +178,7 @@ impl Target {
         }
         let may_retry = mode == "allow" || (mode == "prefer" && encrypted);
         let first_error = match self.log_in_over_tcp(stream, encrypted, host, goal).await {
-            Err(error @ (Error::Tls(_) | Error::HandshakeAborted(_) | Error::Server(_)))
-                if may_retry && !error.is_not_ready() =>
-            {
-                error
-            }
+            Err(error) if may_retry && may_depend_on_encryption(&error) => error,
             result => return result,
         };
         // The second attempt uses a new socket, with TLS if the first was unencrypted, and vice versa.
@@ -342,6 +327,29 @@ fn no_address() -> Error {
     Error::Unreachable(io::Error::other("host name resolves to no address"))
 }
 
+/// Returns the address or the socket of `host`, for error messages.
+fn describe_host(host: &Host) -> String {
+    match &host.location {
+        HostLocation::Address(address) => format!("{address}:{}", host.port),
+        // The name of an abstract socket starts with `@`.
+        HostLocation::Socket(_) if host.name.starts_with('@') => host.name.clone(),
+        HostLocation::Socket(directory) => socket_path(directory, host.port).display().to_string(),
+    }
+}
+
+/// The next host is tried only if this one is starting or stopping, is unreachable, or has the wrong role.
+fn allows_next_host(error: &Error) -> bool {
+    error.is_not_ready() || matches!(error, Error::Unreachable(_) | Error::WrongRole(_))
+}
+
+/// Returns whether a login that failed with `error` could succeed with the opposite choice of encryption.
+fn may_depend_on_encryption(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Tls(_) | Error::HandshakeAborted(_) | Error::Server(_)
+    ) && !error.is_not_ready()
+}
+
 async fn addresses(host: &Host) -> Result<Vec<Address>, Error> {
     match &host.location {
         HostLocation::Socket(directory) => Ok(vec![Address::Socket(socket_path(directory, host.port))]),
@@ -361,27 +369,39 @@ fn socket_path(directory: &Path, port: u16) -> PathBuf {
     }
 }
 
-/// Returns why the session does not match `target_session_attrs`, if it does not. PostgreSQL 14 and later report
-/// `in_hot_standby` and `default_transaction_read_only` at login, so only older servers need a query.
+/// Returns why the session does not match `target_session_attrs`, if it does not.
 async fn role_mismatch(connection: &mut Connection, required: &str) -> Result<Option<&'static str>, Error> {
+    Ok(match required {
+        "any" => None,
+        "primary" | "standby" => match (required, is_standby(connection).await?) {
+            ("primary", true) => Some("server is in hot standby mode"),
+            ("standby", false) => Some("server is not in hot standby mode"),
+            _ => None,
+        },
+        _ => match (required, is_read_only(connection).await?) {
+            ("read-write", true) => Some("session is read-only"),
+            ("read-only", false) => Some("session is not read-only"),
+            _ => None,
+        },
+    })
+}
+
+/// PostgreSQL 14 and later report `in_hot_standby` at login, so only older servers need a query.
+async fn is_standby(connection: &mut Connection) -> Result<bool, Error> {
+    match connection.reported("in_hot_standby") {
+        Some(standby) => Ok(standby),
+        None => connection.value("SELECT pg_catalog.pg_is_in_recovery()").await,
+    }
+}
+
+/// PostgreSQL 14 and later report both settings at login, so only older servers need a query.
+async fn is_read_only(connection: &mut Connection) -> Result<bool, Error> {
     let standby = connection.reported("in_hot_standby");
     let read_only = connection.reported("default_transaction_read_only");
-    // Whether the server is a standby or, for `read-write` and `read-only`, whether the session is read-only.
-    // The first arms handle `any`, `primary` and `standby`, and the last two handle `read-write` and `read-only`.
-    let is_standby_or_read_only = match (required, standby, read_only) {
-        ("any", ..) => return Ok(None),
-        ("primary" | "standby", Some(standby), _) => standby,
-        ("primary" | "standby", None, _) => connection.value("SELECT pg_catalog.pg_is_in_recovery()").await?,
-        (_, Some(standby), Some(read_only)) => standby || read_only,
-        _ => connection.value("SHOW transaction_read_only").await?,
-    };
-    Ok(match (required, is_standby_or_read_only) {
-        ("read-write", true) => Some("session is read-only"),
-        ("read-only", false) => Some("session is not read-only"),
-        ("primary", true) => Some("server is in hot standby mode"),
-        ("standby", false) => Some("server is not in hot standby mode"),
-        _ => None,
-    })
+    match (standby, read_only) {
+        (Some(standby), Some(read_only)) => Ok(standby || read_only),
+        _ => connection.value("SHOW transaction_read_only").await,
+    }
 }
 
 /// Returns whether the server has ended a TLS handshake without objecting to anything that this client offered.

@@ -29,16 +29,42 @@ pub(crate) async fn authenticate(
     handshake: Handshake,
 ) -> Result<(), Error> {
     let (code, data) = request(connection).await?;
-    let offers_binding = code == SASL && offers(&data, SCRAM_SHA_256_PLUS);
-    let method = match code {
-        OK => "none",
-        CLEARTEXT => "password",
-        MD5 => "md5",
-        SASL if offers_binding || offers(&data, SCRAM_SHA_256) => "scram-sha-256",
-        SASL if offers(&data, "OAUTHBEARER") => return Err(refuse("OAuth authentication is not supported")),
-        GSS | SSPI => return Err(refuse("GSSAPI and SSPI authentication are not supported")),
-        _ => return Err(refuse(format!("authentication method {code} is not supported"))),
-    };
+    check_requirements(target, method_name(code, &data)?, &handshake)?;
+    let scram = choose_scram_variant(target, handshake, code, &data)?;
+    if code == OK {
+        return Ok(());
+    }
+
+    let password = target.password(host);
+    let password = password.ok_or_else(|| refuse("the server requires a password, but none was supplied"))?;
+    match code {
+        SASL => exchange_scram(connection, &password, scram).await?,
+        CLEARTEXT => send_password(connection, &password).await?,
+        // Only MD5 remains, because `method_name` has rejected the other codes.
+        _ => {
+            let salt = data.first_chunk::<4>().ok_or_else(|| Error::unexpected(b'R'))?;
+            let hash = md5_hash(target.user().as_bytes(), password.as_bytes(), *salt);
+            send_password(connection, &hash).await?;
+        }
+    }
+    expect(connection, OK).await.map(drop)
+}
+
+/// Returns the name that `require_auth` has for the requested method. Fails if the method is not supported.
+fn method_name(code: u32, data: &[u8]) -> Result<&'static str, Error> {
+    match code {
+        OK => Ok("none"),
+        CLEARTEXT => Ok("password"),
+        MD5 => Ok("md5"),
+        SASL if offers(data, SCRAM_SHA_256_PLUS) || offers(data, SCRAM_SHA_256) => Ok("scram-sha-256"),
+        SASL if offers(data, "OAUTHBEARER") => Err(refuse("OAuth authentication is not supported")),
+        GSS | SSPI => Err(refuse("GSSAPI and SSPI authentication are not supported")),
+        _ => Err(refuse(format!("authentication method {code} is not supported"))),
+    }
+}
+
+/// Enforces `require_auth` and `sslcertmode`.
+fn check_requirements(target: &Target, method: &str, handshake: &Handshake) -> Result<(), Error> {
     if let Some(required) = target.get("require_auth")
         && !allows(required, method)
     {
@@ -51,9 +77,27 @@ pub(crate) async fn authenticate(
             "sslcertmode is \"require\", but the server requested no client certificate or none is available",
         ));
     }
-    // Bind the login to the TLS certificate if both sides can. Otherwise SCRAM reports whether the client could have.
+    Ok(())
+}
+
+/// SCRAM with or without channel binding.
+struct ScramVariant {
+    mechanism: &'static str,
+    binding: ChannelBinding,
+}
+
+/// Binds the login to the TLS certificate if both sides can. Otherwise SCRAM reports whether the client could have.
+/// This also enforces `channel_binding=require`, so it applies to every method.
+fn choose_scram_variant(
+    target: &Target,
+    handshake: Handshake,
+    code: u32,
+    data: &[u8],
+) -> Result<ScramVariant, Error> {
+    let offers_binding = code == SASL && offers(data, SCRAM_SHA_256_PLUS);
     let binding_mode = target.get("channel_binding");
-    let (mechanism, binding) = match handshake.end_point.filter(|_| binding_mode != Some("disable")) {
+    let certificate_hash = handshake.end_point.filter(|_| binding_mode != Some("disable"));
+    let (mechanism, binding) = match certificate_hash {
         Some(hash) if offers_binding => (SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(hash)),
         _ if binding_mode == Some("require") => {
             return Err(refuse(
@@ -63,31 +107,32 @@ pub(crate) async fn authenticate(
         Some(_) => (SCRAM_SHA_256, ChannelBinding::unrequested()),
         None => (SCRAM_SHA_256, ChannelBinding::unsupported()),
     };
-    if code == OK {
-        return Ok(());
-    }
-    let password = target.password(host);
-    let password = password.ok_or_else(|| refuse("the server requires a password, but none was supplied"))?;
+    Ok(ScramVariant { mechanism, binding })
+}
+
+async fn exchange_scram(
+    connection: &mut Connection,
+    password: &str,
+    variant: ScramVariant,
+) -> Result<(), Error> {
+    let mut scram = ScramSha256::new(password.as_bytes(), variant.binding);
     let mut message = BytesMut::new();
-    if code == SASL {
-        let mut scram = ScramSha256::new(password.as_bytes(), binding);
-        frontend::sasl_initial_response(mechanism, scram.message(), &mut message)?;
-        connection.send(&message).await?;
-        scram.update(&expect(connection, SASL_CONTINUE).await?)?;
-        message.clear();
-        frontend::sasl_response(scram.message(), &mut message)?;
-        connection.send(&message).await?;
-        scram.finish(&expect(connection, SASL_FINAL).await?)?;
-    } else {
-        let response = match (code, data.first_chunk::<4>()) {
-            (CLEARTEXT, _) => password,
-            (_, Some(salt)) => md5_hash(target.user().as_bytes(), password.as_bytes(), *salt),
-            (_, None) => return Err(Error::unexpected(b'R')),
-        };
-        frontend::password_message(response.as_bytes(), &mut message)?;
-        connection.send(&message).await?;
-    }
-    expect(connection, OK).await.map(drop)
+    frontend::sasl_initial_response(variant.mechanism, scram.message(), &mut message)?;
+    connection.send(&message).await?;
+    scram.update(&expect(connection, SASL_CONTINUE).await?)?;
+
+    message.clear();
+    frontend::sasl_response(scram.message(), &mut message)?;
+    connection.send(&message).await?;
+    scram.finish(&expect(connection, SASL_FINAL).await?)?;
+    Ok(())
+}
+
+/// Sends a `PasswordMessage` with a cleartext password or an MD5 hash.
+async fn send_password(connection: &mut Connection, response: &str) -> Result<(), Error> {
+    let mut message = BytesMut::new();
+    frontend::password_message(response.as_bytes(), &mut message)?;
+    connection.send(&message).await
 }
 
 /// Whether a valid `require_auth` list allows `method`. A list whose entries start with `!` names the forbidden

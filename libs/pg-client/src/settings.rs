@@ -27,7 +27,7 @@ use Group::{Execution, Input, LoginBlock, Output, Privileged, ReadOnly, Role, Se
 /// The oldest supported major version. A server rejects a login that sets a parameter which it lacks.
 pub const OLDEST_MAJOR: u32 = 13;
 
-/// Each row has the first major version with the parameter.
+/// Each row has the group, the first major version with the parameter, and the override as `name=value`.
 const TABLE: [(Group, u32, &str); 33] = [
     (Timeouts, 13, "statement_timeout=0"),
     (Timeouts, 13, "idle_in_transaction_session_timeout=0"),
@@ -86,12 +86,10 @@ pub fn options(settings: &[&str]) -> String {
     for setting in settings {
         options.push_str(" -c ");
         for c in setting.chars() {
-            options.extend(
-                matches!(c, '\\' | ' ' | '\t'..='\r')
-                    .then_some('\\')
-                    .into_iter()
-                    .chain([c]),
-            );
+            if matches!(c, '\\' | ' ' | '\t'..='\r') {
+                options.push('\\');
+            }
+            options.push(c);
         }
     }
     options
@@ -100,12 +98,14 @@ pub fn options(settings: &[&str]) -> String {
 /// Returns the statements that apply `groups` until the end of the transaction, on any version.
 #[must_use]
 pub fn set_local(groups: &[Group]) -> String {
-    let rows = TABLE
-        .iter()
-        .filter(|(group, since, _)| *since == OLDEST_MAJOR && groups.contains(group));
-    rows.filter_map(|(.., setting)| setting.split_once('='))
-        .fold(String::new(), |mut sql, (name, value)| {
+    let mut sql = String::new();
+    for (group, since, setting) in TABLE {
+        if since == OLDEST_MAJOR
+            && groups.contains(&group)
+            && let Some((name, value)) = setting.split_once('=')
+        {
             let _ = write!(sql, "SET LOCAL {name} = '{value}'; ");
-            sql
-        })
+        }
+    }
+    sql
 }

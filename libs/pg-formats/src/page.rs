@@ -1,4 +1,4 @@
-//! Data page checksums, as the server computes them.
+//! Verifies data pages as the server does when it reads them: their headers and their checksums.
 
 use super::{Lsn, relation_file};
 
@@ -22,18 +22,59 @@ pub enum PageCheck {
     Checksum,
 }
 
+/// The fields of PostgreSQL's `PageHeaderData` that are verified.
+struct PageHeader {
+    checksum: u16,
+    flags: u16,
+    /// The offsets of the start and the end of the free space.
+    lower: u16,
+    upper: u16,
+    /// The offset of the special space at the end of the page.
+    special: u16,
+}
+
+impl PageHeader {
+    #[inline(always)]
+    fn read(page: &[u8]) -> PageHeader {
+        let field = |at: usize| u16::from_le_bytes([page[at], page[at + 1]]);
+        PageHeader {
+            checksum: field(8),
+            flags: field(10),
+            lower: field(12),
+            upper: field(14),
+            special: field(16),
+        }
+    }
+
+    /// PostgreSQL's `PageIsNew`: the page has never been initialized.
+    #[inline(always)]
+    fn is_new(&self) -> bool {
+        self.upper == 0
+    }
+
+    #[inline(always)]
+    fn is_valid(&self) -> bool {
+        const VALID_FLAG_BITS: u16 = 0b111;
+        const MAX_ALIGN: u16 = 8;
+        let has_known_flags = self.flags & !VALID_FLAG_BITS == 0;
+        let has_ordered_offsets =
+            self.lower <= self.upper && self.upper <= self.special && usize::from(self.special) <= PAGE_SIZE;
+        has_known_flags && has_ordered_offsets && self.special.is_multiple_of(MAX_ALIGN)
+    }
+}
+
 impl PageCheck {
     /// Returns whether the server would accept page `number` of a relation. An unused page consists of zeros.
     #[inline(always)]
     #[must_use]
     pub fn passes(self, page: &[u8], number: u32) -> bool {
-        let field = |at: usize| u16::from_le_bytes([page[at], page[at + 1]]);
-        let (sum, flags, lower, upper, special) = (field(8), field(10), field(12), field(14), field(16));
-        if self == PageCheck::None || upper == 0 {
-            return self == PageCheck::None || page == [0; PAGE_SIZE];
+        let header = PageHeader::read(page);
+        match self {
+            PageCheck::None => true,
+            _ if header.is_new() => page == [0; PAGE_SIZE],
+            PageCheck::Header => header.is_valid(),
+            PageCheck::Checksum => header.is_valid() && checksum(page, number) == header.checksum,
         }
-        let has_valid_header = flags < 8 && [lower, upper, special, 8192].is_sorted() && special % 8 == 0;
-        has_valid_header && (self == PageCheck::Header || checksum(page, number) == sum)
     }
 }
 

@@ -73,57 +73,76 @@ impl ExitEvidence {
     /// Describes the cause of the stop. Returns `None` if nothing shows that the server had a problem of its own.
     #[must_use]
     pub fn describe(&self) -> Option<String> {
-        let log = self.log.rsplit(STARTUP_MARKER).next().unwrap_or_default();
-        // A line that starts with a tab continues a statement.
-        let lines = || {
-            log.lines()
-                .filter(|line| !line.starts_with('\t') && !quotes_statement(line))
-        };
-        let failure = || {
-            let panic = lines().find_map(|line| error_message(line, &PANIC_SEVERITIES));
-            panic.or_else(|| {
-                // The postmaster logs no further failures after the one that stops it.
-                let (pid, how) = lines().rev().find_map(failed_process)?;
-                let mut own_lines = lines().rev().filter(|line| has_pid(line, pid));
-                let error = own_lines.find_map(|line| error_message(line, &FATAL_SEVERITIES));
-                Some(error.map_or_else(|| how.clone(), |error| format!("{how} after {error}")))
-            })
-        };
-        let request = || lines().find_map(shutdown_request);
+        let lines = self.lines_since_startup();
+        let failure = || logged_failure(&lines);
+        let request = || lines.iter().copied().find_map(shutdown_request);
         match self.exit {
             PostmasterExit::StoppedByAgent => failure().or_else(request),
             PostmasterExit::Signaled(signal) => Some(format!("the postmaster {}", terminated_by(signal))),
             PostmasterExit::Exited(0) => request().or_else(|| Some(self.unlogged_request())),
-            PostmasterExit::Exited(code) => failure().or_else(|| {
-                let what = format!(
-                    "the postmaster exited with status {code}, as it does after a crash or a fatal error"
-                );
-                Some(what + &self.low_space())
-            }),
-            PostmasterExit::Unknown => failure().or_else(request).or_else(|| match self.control? {
-                ControlState::ShutDown => Some(self.unlogged_request()),
-                _ => Some(format!(
-                    "the postmaster ended without logging a cause, as it does on SIGKILL{}",
-                    self.low_space()
-                )),
-            }),
+            PostmasterExit::Exited(code) => failure().or_else(|| Some(self.unlogged_failure(code))),
+            PostmasterExit::Unknown => failure()
+                .or_else(request)
+                .or_else(|| self.cause_from_control_file()),
         }
     }
 
+    /// Returns the log lines of the server's last run, without those that may quote a statement.
+    fn lines_since_startup(&self) -> Vec<&str> {
+        let log = self.log.rsplit(STARTUP_MARKER).next().unwrap_or_default();
+        // A line that starts with a tab continues a statement.
+        log.lines()
+            .filter(|line| !line.starts_with('\t') && !quotes_statement(line))
+            .collect()
+    }
+
+    fn unlogged_failure(&self, code: i32) -> String {
+        format!(
+            "the postmaster exited with status {code}, as it does after a crash or a fatal error{}",
+            self.low_space()
+        )
+    }
+
+    fn cause_from_control_file(&self) -> Option<String> {
+        Some(match self.control? {
+            ControlState::ShutDown => self.unlogged_request(),
+            _ => format!(
+                "the postmaster ended without logging a cause, as it does on SIGKILL{}",
+                self.low_space()
+            ),
+        })
+    }
+
     fn unlogged_request(&self) -> String {
-        match self.control {
+        let mode = match self.control {
             Some(ControlState::ShutDown | ControlState::ShutDownInRecovery) => "a smart or fast",
             Some(_) => "an immediate",
             None => "a",
-        }
-        .to_owned()
-            + " shutdown was requested"
+        };
+        format!("{mode} shutdown was requested")
     }
 
     fn low_space(&self) -> String {
         let free = self.free_bytes.filter(|free| *free < LOW_SPACE_BYTES);
         free.map(|free| format!("; the WAL volume has only {} free", Size(free)))
             .unwrap_or_default()
+    }
+}
+
+/// Describes the first `PANIC`, or else the process whose failure stopped the server, with its last `FATAL` error.
+fn logged_failure(lines: &[&str]) -> Option<String> {
+    if let Some(panic) = lines
+        .iter()
+        .find_map(|line| error_message(line, &PANIC_SEVERITIES))
+    {
+        return Some(panic);
+    }
+    // The postmaster logs no further failures after the one that stops it.
+    let (pid, how) = lines.iter().copied().rev().find_map(failed_process)?;
+    let mut own_lines = lines.iter().rev().filter(|line| has_pid(line, pid));
+    match own_lines.find_map(|line| error_message(line, &FATAL_SEVERITIES)) {
+        Some(error) => Some(format!("{how} after {error}")),
+        None => Some(how),
     }
 }
 
@@ -184,12 +203,12 @@ fn error_message(line: &str, severities: &[&str]) -> Option<String> {
     let has_severity = |text: &str| severities.iter().any(|severity| text.ends_with(severity));
     let message = if line.starts_with('{') {
         let record: serde_json::Value = serde_json::from_str(line).ok()?;
-        has_severity(record["error_severity"].as_str()?)
-            .then_some(record["message"].as_str()?)?
-            .to_owned()
-    } else if let Some((_, message)) = line
-        .split_once(SEVERITY_END)
-        .filter(|(prefix, _)| has_severity(prefix))
+        if !has_severity(record["error_severity"].as_str()?) {
+            return None;
+        }
+        record["message"].as_str()?.to_owned()
+    } else if let Some((prefix, message)) = line.split_once(SEVERITY_END)
+        && has_severity(prefix)
     {
         message.to_owned()
     } else {

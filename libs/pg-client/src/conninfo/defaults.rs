@@ -63,30 +63,43 @@ pub fn effective_options(
             })
         })
         .collect();
-    // The system CAs sign certificates for anyone's hosts, so they prove nothing unless the host name is verified too.
-    let uses_system_roots = found
-        .iter()
-        .any(|option| option.keyword.name == "sslrootcert" && option.value == "system");
-    let mode = found.iter_mut().find(|option| option.keyword.name == "sslmode");
-    if let Some(mode) = mode.filter(|mode| uses_system_roots && mode.origin == Origin::BuiltIn) {
-        "verify-full".clone_into(&mut mode.value);
-    }
+    verify_host_with_system_roots(&mut found);
     Ok(found)
 }
 
+/// Raises the default `sslmode` for `sslrootcert=system`. The system CAs sign certificates for anyone's hosts, so they
+/// prove nothing unless the host name is verified too.
+fn verify_host_with_system_roots(options: &mut [EffectiveOption]) {
+    let uses_system_roots = options
+        .iter()
+        .any(|option| option.keyword.name == "sslrootcert" && option.value == "system");
+    if uses_system_roots
+        && let Some(mode) = options.iter_mut().find(|option| option.keyword.name == "sslmode")
+        && mode.origin == Origin::BuiltIn
+    {
+        "verify-full".clone_into(&mut mode.value);
+    }
+}
+
+/// Returns the value of an option that neither the connection string nor its service sets.
 fn fallback_value(keyword: &'static Keyword, environment: &Environment) -> Option<(String, Origin)> {
-    let from_variable =
-        |name: &'static str| Some((environment.variable(name)?.to_owned(), Origin::Variable(name)));
-    let variable = keyword.variable.and_then(from_variable);
-    let legacy = || {
-        // The obsolete predecessor of `PGSSLMODE`.
-        let required = environment.variable("PGREQUIRESSL")?.starts_with('1');
-        (keyword.name == "sslmode" && required)
-            .then(|| ("require".to_owned(), Origin::Variable("PGREQUIRESSL")))
-    };
-    let built_in = || Some((keyword.default?.to_owned(), Origin::BuiltIn));
-    let user = || (keyword.name == "user").then(|| Some((environment.user.clone()?, Origin::User)))?;
-    variable.or_else(legacy).or_else(built_in).or_else(user)
+    if let Some(variable) = keyword.variable
+        && let Some(value) = environment.variable(variable)
+    {
+        return Some((value.to_owned(), Origin::Variable(variable)));
+    }
+    // The obsolete predecessor of `PGSSLMODE`.
+    let requires_ssl = environment
+        .variable("PGREQUIRESSL")
+        .is_some_and(|value| value.starts_with('1'));
+    if keyword.name == "sslmode" && requires_ssl {
+        return Some(("require".to_owned(), Origin::Variable("PGREQUIRESSL")));
+    }
+    match keyword.default {
+        Some(default) => Some((default.to_owned(), Origin::BuiltIn)),
+        None if keyword.name == "user" => Some((environment.user.clone()?, Origin::User)),
+        None => None,
+    }
 }
 
 #[cfg(test)]

@@ -32,21 +32,43 @@ const DEFAULT_PORT: u16 = 5432;
 /// # Errors
 /// The lists differ in length, or a port is invalid.
 pub fn hosts(options: &[EffectiveOption]) -> Result<Vec<Host>, ConninfoError> {
-    let list = |name: &str| -> Vec<&str> {
-        let option = options.iter().find(|option| option.keyword.name == name);
-        let value = option.map_or("", |option| option.value.as_str());
-        match value.is_empty() {
-            true => Vec::new(),
-            false => value.split(',').collect(),
-        }
-    };
-    let (addresses, names, ports) = (list("hostaddr"), list("host"), list("port"));
-    let count = if addresses.is_empty() {
-        names.len()
-    } else {
-        addresses.len()
+    let addresses = option_list(options, "hostaddr");
+    let names = option_list(options, "host");
+    let ports = option_list(options, "port");
+    let count = host_count(&addresses, &names, &ports)?;
+
+    let mut hosts = Vec::new();
+    for index in 0..count {
+        // A missing entry is the same as an empty one, which selects the default.
+        let address = addresses.get(index).copied().unwrap_or_default();
+        let name = names.get(index).copied().unwrap_or_default();
+        let port_text = match ports.as_slice() {
+            [for_all_hosts] => *for_all_hosts,
+            _ => ports.get(index).copied().unwrap_or_default(),
+        };
+        let port = port(port_text)?;
+        let name_or_address = if name.is_empty() { address } else { name };
+        hosts.push(Host {
+            name: name_or_address.to_owned(),
+            location: location(address.to_owned(), name.to_owned()),
+            port,
+        });
     }
-    .max(1);
+    Ok(hosts)
+}
+
+/// Returns the comma-separated entries of the option `name`.
+fn option_list<'a>(options: &'a [EffectiveOption], name: &str) -> Vec<&'a str> {
+    match options.iter().find(|option| option.keyword.name == name) {
+        Some(option) if !option.value.is_empty() => option.value.split(',').collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the number of hosts, which is at least one. Fails if the lists disagree about it.
+fn host_count(addresses: &[&str], names: &[&str], ports: &[&str]) -> Result<usize, ConninfoError> {
+    let listed = if addresses.is_empty() { names } else { addresses };
+    let count = listed.len().max(1);
     if !names.is_empty() && names.len() != count {
         return Err(ConninfoError::ListLengthMismatch {
             given: names.len(),
@@ -63,24 +85,7 @@ pub fn hosts(options: &[EffectiveOption]) -> Result<Vec<Host>, ConninfoError> {
             to: "hosts",
         });
     }
-    let at = |list: &[&str], at: usize| list.get(at).copied().unwrap_or_default().to_owned();
-    let host = |index| {
-        let (address, name) = (at(&addresses, index), at(&names, index));
-        let port = match ports.as_slice() {
-            [one] => port(one)?,
-            _ => port(&at(&ports, index))?,
-        };
-        Ok(Host {
-            name: if name.is_empty() {
-                address.clone()
-            } else {
-                name.clone()
-            },
-            location: location(address, name),
-            port,
-        })
-    };
-    (0..count).map(host).collect()
+    Ok(count)
 }
 
 fn location(address: String, name: String) -> HostLocation {

@@ -43,9 +43,14 @@ fn find_in_file(path: &Path, service: &str) -> Result<Option<Settings>, Conninfo
         std::io::ErrorKind::FileTooLarge => ConninfoError::ServiceFileTooLarge(file.clone()),
         _ => ConninfoError::NoServiceFile(file.clone()),
     })?;
-    let text = String::from_utf8_lossy(&bytes);
+    parse_section(&String::from_utf8_lossy(&bytes), service, file)
+}
+
+/// Returns the settings in the section `[service]`, or `None` if `text` has none. `file` is the path for errors.
+fn parse_section(text: &str, service: &str, file: String) -> Result<Option<Settings>, ConninfoError> {
+    // This becomes `Some` at the section's heading.
     let mut found: Option<Settings> = None;
-    for (line, content) in text.lines().enumerate().map(|(at, content)| (at + 1, content)) {
+    for (line, content) in (1..).zip(text.lines()) {
         if content.len() > LINE_MAX {
             return Err(ConninfoError::ServiceLine { file, line });
         }

@@ -1,7 +1,7 @@
 //! Channel binding by a hash of the server's certificate (RFC 5929, `tls-server-end-point`). A man in the middle has a
 //! different certificate, and so cannot relay the login.
 
-use crate::tls::x509::{element, has_unsupported_key};
+use crate::tls::x509::{first_element, has_unsupported_key};
 use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
 
 /// The hash function for each signature algorithm, by DER-encoded object identifier. The RFC replaces MD5 and SHA-1
@@ -36,10 +36,9 @@ pub(crate) fn server_end_point_hash(certificate: &[u8]) -> Option<Vec<u8>> {
 /// Returns the object identifier of the signature algorithm. A certificate is a sequence of the signed part, the
 /// algorithm and the signature.
 fn signature_algorithm(certificate: &[u8]) -> Option<&[u8]> {
-    let (parts, _) = element(certificate)?;
-    let (_, algorithm) = element(parts)?;
-    let (algorithm, _) = element(algorithm)?;
-    Some(element(algorithm)?.0)
+    let signed_part = first_element(first_element(certificate)?.content)?;
+    let algorithm = first_element(signed_part.rest)?;
+    Some(first_element(algorithm.content)?.content)
 }
 
 #[cfg(test)]

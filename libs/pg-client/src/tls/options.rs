@@ -65,7 +65,7 @@ impl TlsOptions {
     /// # Errors
     /// A required file is missing or invalid.
     pub fn tls(&self, sslmode: &str) -> Result<Tls, TlsError> {
-        let (file, name_for_errors) = self.root_file();
+        let file = self.root_file();
         let file_exists = file.as_ref().is_some_and(|file| file.exists());
         let verification = match sslmode {
             "verify-full" => Verification::Full,
@@ -79,7 +79,7 @@ impl TlsOptions {
             (Some(file), _) if file_exists => read(file)?,
             _ => {
                 return Err(TlsError::NoRootCertificate(
-                    file.unwrap_or_else(|| name_for_errors.into()),
+                    file.unwrap_or_else(|| self.usual_root_file().into()),
                 ));
             }
         };
@@ -106,22 +106,28 @@ impl TlsOptions {
         Some(self.home.as_ref()?.join(".postgresql").join(name))
     }
 
-    /// Returns the path of the root certificate file, if one can be determined, and the name that errors show when
-    /// there is no path. That name is empty if `sslrootcert` specifies a path, because it is then never shown.
-    fn root_file(&self) -> (Option<PathBuf>, &'static str) {
+    /// Returns the path of the root certificate file, if one can be determined.
+    fn root_file(&self) -> Option<PathBuf> {
         match self.sslrootcert.as_deref() {
             Some("system") => {
                 let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-                let default_path = || {
+                named.or_else(|| {
                     SYSTEM_CA_BUNDLES
                         .iter()
                         .map(PathBuf::from)
                         .find(|file| file.exists())
-                };
-                (named.or_else(default_path), SYSTEM_CA_BUNDLES[0])
+                })
             }
-            Some(named) => (Some(named.into()), ""),
-            None => (self.in_home("root.crt"), "~/.postgresql/root.crt"),
+            Some(named) => Some(named.into()),
+            None => self.in_home("root.crt"),
+        }
+    }
+
+    /// Returns the path that an error shows if `root_file` finds none.
+    fn usual_root_file(&self) -> &'static str {
+        match self.sslrootcert.as_deref() {
+            Some("system") => SYSTEM_CA_BUNDLES[0],
+            _ => "~/.postgresql/root.crt",
         }
     }
 

@@ -39,6 +39,19 @@ impl Verifier {
         self.verification == Verification::Disabled && has_unsupported_key(certificate)
     }
 
+    /// Returns whether libpq's rules, which include the common name, accept a host name that webpki has rejected.
+    fn accepts_name_like_libpq(
+        &self,
+        certificate: &[u8],
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+    ) -> bool {
+        // webpki does not apply name constraints to the common name.
+        let constrained = self.roots.iter().any(|ca| may_constrain_names(ca))
+            || intermediates.iter().any(|ca| may_constrain_names(ca));
+        !constrained && self.common_name && names_host(certificate, &server_name.to_str())
+    }
+
     /// Checks the chain against the revocation lists. Succeeds if there are none.
     fn check_revocation(
         &self,
@@ -115,25 +128,16 @@ impl ServerCertVerifier for Verifier {
         );
         // A certificate that is itself in the root file needs no chain, but must be within its validity period. webpki
         // checks the dates before the chain, so their error is never hidden.
-        let out_of_date = matches!(
-            chain,
-            Err(Error::InvalidCertificate(
-                CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. }
-            ))
-        );
-        if out_of_date || !self.roots.iter().any(|root| root == end_entity) {
+        let is_root = self.roots.iter().any(|root| root == end_entity);
+        if !is_root || chain.as_ref().is_err_and(is_out_of_date) {
             chain?;
             self.check_revocation(&converted, intermediates, now, &algorithms)?;
         }
         if self.verification == Verification::Full
             && let Err(mismatch) = verify_server_name(&certificate, server_name)
+            && !self.accepts_name_like_libpq(&converted, intermediates, server_name)
         {
-            // webpki does not apply name constraints to the common name.
-            let constrained = self.roots.iter().any(|ca| may_constrain_names(ca))
-                || intermediates.iter().any(|ca| may_constrain_names(ca));
-            if constrained || !self.common_name || !names_host(&converted, &server_name.to_str()) {
-                return Err(mismatch);
-            }
+            return Err(mismatch);
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -175,4 +179,13 @@ impl ServerCertVerifier for Verifier {
         }
         schemes
     }
+}
+
+fn is_out_of_date(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::InvalidCertificate(
+            CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. }
+        )
+    )
 }

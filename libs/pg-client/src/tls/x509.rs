@@ -4,12 +4,6 @@
 //! A certificate is a DER sequence of the signed part, the signature algorithm and the signature. In version 3, the
 //! fields of the signed part are, from index 0: version, serial number, algorithm, issuer, validity, subject and public
 //! key. Any extensions come last.
-//!
-//! `element` splits DER input into the content of its first element (`.0`) and the bytes after that element (`.1`).
-//! `elements` instead lists all elements, each as its tag (`.0`) and its content (`.1`).
-//!
-//! The `u8` constants are DER tags. `VERSION_3` is an encoded version field, and the other byte strings are object
-//! identifiers.
 
 use der::asn1::AnyRef;
 use der::{Decode, Encode, Reader, SliceReader, Tag};
@@ -17,27 +11,41 @@ use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
 };
 
+// DER tags.
 const INTEGER: u8 = 0x02;
 const EXTENSIONS: u8 = 0xa3;
 const DNS_NAME: u8 = 0x82;
 const IP_ADDRESS: u8 = 0x87;
-const VERSION_3: &[u8] = &[0xa0, 3, INTEGER, 1, 2];
+
+// Object identifiers.
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 const ALTERNATIVE_NAMES: &[u8] = &[0x55, 29, 17];
 const NAME_CONSTRAINTS: &[u8] = &[0x55, 29, 30];
 
+// Indexes into the fields of a version 3 certificate.
+const SUBJECT_FIELD: usize = 5;
+const PUBLIC_KEY_FIELD: usize = 6;
+
+/// The encoded version field of a version 3 certificate.
+const VERSION_3: &[u8] = &[0xa0, 3, INTEGER, 1, 2];
+
 /// Adds a version field to a version 1 certificate, so that webpki parses it. Other input is returned unchanged.
 /// The issuer's signature then verifies only through [`OriginalSignature`].
 pub(crate) fn as_version_3(certificate: &[u8]) -> CertificateDer<'static> {
+    add_version_field(certificate)
+        .unwrap_or_else(|| certificate.to_vec())
+        .into()
+}
+
+/// Returns `None` unless the certificate has version 1.
+fn add_version_field(certificate: &[u8]) -> Option<Vec<u8>> {
+    let signed = first_element(first_element(certificate)?.content)?;
     // A version 1 certificate has no version field, so it starts with its serial number, an `INTEGER`.
-    let converted = element(certificate)
-        .and_then(|(parts, _)| element(parts))
-        .filter(|(fields, _)| fields.first() == Some(&INTEGER))
-        .and_then(|(fields, signature)| {
-            let signed = sequence(&[VERSION_3, fields].concat())?;
-            sequence(&[signed.as_slice(), signature].concat())
-        });
-    converted.unwrap_or_else(|| certificate.to_vec()).into()
+    if signed.content.first() != Some(&INTEGER) {
+        return None;
+    }
+    let with_version = sequence(&[VERSION_3, signed.content].concat())?;
+    sequence(&[with_version.as_slice(), signed.rest].concat())
 }
 
 /// Verifies the signature of a converted certificate against the bytes that its issuer signed. This leaves path
@@ -80,11 +88,11 @@ pub(crate) fn names_host(certificate: &[u8], host: &str) -> bool {
     };
     if names
         .iter()
-        .any(|(tag, name)| *tag == DNS_NAME && matches_host(name, host))
+        .any(|name| name.tag == DNS_NAME && matches_host(name.content, host))
     {
         return true;
     }
-    names.iter().all(|(tag, _)| *tag != host_tag)
+    names.iter().all(|name| name.tag != host_tag)
         && common_name(certificate).is_some_and(|name| matches_host(name, host))
 }
 
@@ -95,22 +103,28 @@ pub(crate) fn may_constrain_names(certificate: &[u8]) -> bool {
 
 /// Whether the key is one that OpenSSL supports and ring does not: P-521, or RSA with fewer than 2048 bits.
 pub(crate) fn has_unsupported_key(certificate: &[u8]) -> bool {
+    is_key_unsupported(&as_version_3(certificate)) == Some(true)
+}
+
+/// Inspects the key of a version 3 certificate. Returns `None` if the certificate is malformed.
+fn is_key_unsupported(certificate: &[u8]) -> Option<bool> {
     const P521: &[u8] = &[6, 5, 0x2b, 0x81, 4, 0, 0x23];
     const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1];
-    let converted = as_version_3(certificate);
-    let unsupported = fields(&converted).and_then(|fields| {
-        // The public key follows the subject.
-        let (algorithm, key) = element(fields.get(6)?.1)?;
-        let (id, parameters) = element(algorithm)?;
-        if id != RSA {
-            return Some(parameters == P521);
-        }
-        // The key is a bit string. After the byte that counts unused bits, it holds the modulus and the exponent.
-        let (numbers, _) = element(element(key)?.0.get(1..)?)?;
-        // Compare the length of the modulus in bytes.
-        Some(element(numbers)?.0.len() < 2048 / 8)
-    });
-    unsupported == Some(true)
+    const MIN_MODULUS_BYTES: usize = 2048 / 8;
+
+    // The field holds the algorithm and the key. The algorithm consists of an identifier and its parameters.
+    let public_key_field = fields(certificate)?.get(PUBLIC_KEY_FIELD)?.content;
+    let algorithm = first_element(public_key_field)?;
+    let algorithm_id = first_element(algorithm.content)?;
+    if algorithm_id.content != RSA {
+        let parameters = algorithm_id.rest;
+        return Some(parameters == P521);
+    }
+    // The key is a bit string. After the byte that counts unused bits, it holds the modulus and the exponent.
+    let key = first_element(algorithm.rest)?;
+    let numbers = first_element(key.content.get(1..)?)?;
+    let modulus = first_element(numbers.content)?;
+    Some(modulus.content.len() < MIN_MODULUS_BYTES)
 }
 
 /// Compares a certificate name with `host`, ignoring case. A leading `*.` matches exactly one label.
@@ -124,70 +138,82 @@ fn matches_host(name: &[u8], host: &str) -> bool {
 }
 
 fn common_name(certificate: &[u8]) -> Option<&[u8]> {
-    // The subject follows the version, serial number, algorithm, issuer and validity.
-    let subject = fields(certificate)?.get(5)?.1;
-    for (_, attributes) in elements(subject)? {
-        for (_, attribute) in elements(attributes)? {
-            let (id, value) = element(attribute)?;
-            if id == COMMON_NAME {
-                return Some(element(value)?.0);
+    let subject = fields(certificate)?.get(SUBJECT_FIELD)?.content;
+    for attribute_set in elements(subject)? {
+        for attribute in elements(attribute_set.content)? {
+            let id = first_element(attribute.content)?;
+            if id.content == COMMON_NAME {
+                let value = first_element(id.rest)?;
+                return Some(value.content);
             }
         }
     }
     None
 }
 
-fn alternative_names(certificate: &[u8]) -> Option<Elements<'_>> {
+fn alternative_names(certificate: &[u8]) -> Option<Vec<Element<'_>>> {
     match extensions(certificate, ALTERNATIVE_NAMES)?.pop() {
-        Some(value) => elements(element(value)?.0),
+        Some(value) => elements(first_element(value)?.content),
         None => Some(Vec::new()),
     }
 }
 
 /// The values of the extensions with this identifier; `None` if the certificate is malformed.
 fn extensions<'a>(certificate: &'a [u8], wanted: &[u8]) -> Option<Vec<&'a [u8]>> {
+    let last_field = fields(certificate)?.pop();
+    let Some(extensions_field) = last_field.filter(|field| field.tag == EXTENSIONS) else {
+        return Some(Vec::new());
+    };
     let mut found = Vec::new();
-    if let Some((EXTENSIONS, list)) = fields(certificate)?.pop() {
-        for (_, extension) in elements(element(list)?.0)? {
-            let (id, rest) = element(extension)?;
-            if id == wanted {
-                // The value is the extension's last element, after an optional "critical" flag.
-                found.push(elements(rest)?.pop()?.1);
-            }
+    for extension in elements(first_element(extensions_field.content)?.content)? {
+        let id = first_element(extension.content)?;
+        if id.content == wanted {
+            // The value is the extension's last element, after an optional "critical" flag.
+            found.push(elements(id.rest)?.pop()?.content);
         }
     }
     Some(found)
 }
 
-/// Splits DER input into the content of its first element and the remaining bytes.
-pub(crate) fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
-    let mut reader = SliceReader::new(der).ok()?;
-    let first = AnyRef::decode(&mut reader).ok()?;
-    Some((first.value(), reader.read_slice(reader.remaining_len()).ok()?))
+/// One element of DER input.
+pub(crate) struct Element<'a> {
+    tag: u8,
+    /// The bytes of the element, without its tag and length.
+    pub content: &'a [u8],
+    /// The input that follows the element.
+    pub rest: &'a [u8],
 }
 
-/// The tag and content of consecutive DER elements.
-type Elements<'a> = Vec<(u8, &'a [u8])>;
+pub(crate) fn first_element(der: &[u8]) -> Option<Element<'_>> {
+    let mut reader = SliceReader::new(der).ok()?;
+    let first = AnyRef::decode(&mut reader).ok()?;
+    Some(Element {
+        tag: *der.first()?,
+        content: first.value(),
+        rest: reader.read_slice(reader.remaining_len()).ok()?,
+    })
+}
 
-fn elements(mut der: &[u8]) -> Option<Elements<'_>> {
+/// Returns all consecutive elements of `der`.
+fn elements(mut der: &[u8]) -> Option<Vec<Element<'_>>> {
     let mut found = Vec::new();
-    while let Some(&tag) = der.first() {
-        let (content, rest) = element(der)?;
-        found.push((tag, content));
-        der = rest;
+    while !der.is_empty() {
+        let element = first_element(der)?;
+        der = element.rest;
+        found.push(element);
     }
     Some(found)
 }
 
 /// Returns the fields of the certificate's signed part, in order.
-fn fields(certificate: &[u8]) -> Option<Elements<'_>> {
-    elements(element(signed_part(certificate)?)?.0)
+fn fields(certificate: &[u8]) -> Option<Vec<Element<'_>>> {
+    elements(first_element(signed_part(certificate)?)?.content)
 }
 
 /// Returns the part of the certificate that its issuer signed (`TBSCertificate`), with its DER header.
 fn signed_part(certificate: &[u8]) -> Option<&[u8]> {
-    let (parts, _) = element(certificate)?;
-    parts.strip_suffix(element(parts)?.1)
+    let parts = first_element(certificate)?.content;
+    parts.strip_suffix(first_element(parts)?.rest)
 }
 
 /// Encodes `content` as a DER `SEQUENCE`.
