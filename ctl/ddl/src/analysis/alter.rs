@@ -10,7 +10,7 @@ use super::lock::LockMode::{AccessExclusive, AccessShare, Share, ShareRowExclusi
 use super::safe_sql::{EXPAND_HINT, IN_TRANSACTION, Replacement, SafeSql, is_independent, pending_names};
 use super::{Analyzer, LockMode, Severity, unchanged_note};
 use crate::model::{
-    AlteredKind, ConstraintKind, Name, StatementKind, TableAction, TablePart, identifier, quote,
+    AlteredKind, ConstraintKind, Expr, Name, StatementKind, TableAction, TablePart, identifier, quote,
 };
 
 /// The effect of one subcommand on its table.
@@ -204,91 +204,37 @@ impl Analyzer<'_> {
             | TableAction::DropExpression(_)
             | TableAction::AddIdentity(_)
             | TableAction::DropIdentity(_) => Effect::brief(AccessExclusive),
-            TableAction::SetIdentity { column, restart } => {
-                if *restart {
-                    let message = format!(
-                        "The identity sequence of {column} restarts under a lock that blocks reads and writes. It may generate \
-                         values that are already in use."
-                    );
-                    self.add_relation_finding(table, "H72", Severity::Warning, message, String::new());
-                }
-                Effect::brief(AccessExclusive)
-            }
+            TableAction::SetIdentity {
+                column,
+                restart: true,
+            } => self.restart_identity(table, column),
+            TableAction::SetIdentity { restart: false, .. } => Effect::brief(AccessExclusive),
             TableAction::SetNotNull(column) => self.set_not_null(table, column),
-            TableAction::DropNotNull(column) => {
-                let message =
-                    format!("Clients that expect a value in {column} may now read NULL. The lock is brief.");
-                self.add_relation_finding(table, "H22", Severity::Advice, message, String::new());
-                Effect::brief(AccessExclusive)
-            }
+            TableAction::DropNotNull(column) => self.drop_not_null(table, column),
             TableAction::SetType {
                 column,
                 ty,
                 collation,
                 using,
             } => self.set_type(table, column, ty, collation.as_deref(), using.as_ref(), &part.sql),
-            TableAction::SetExpression { column, value } => {
-                let message = format!(
-                    "Changing the expression of {column} rewrites the table while reads and writes are blocked."
-                );
-                let suggested_sql = self.replace_generated_column(table, column, value);
-                self.danger(table, "H31", message, suggested_sql);
-                Effect::rewriting()
-            }
+            TableAction::SetExpression { column, value } => self.set_expression(table, column, value),
             TableAction::SetStatistics(_) | TableAction::ClusterOn => Effect::brief(ShareUpdateExclusive),
             TableAction::SetColumnOptions(_) => Effect::brief(ShareUpdateExclusive),
-            TableAction::SetOptions(names) => {
-                // `user_catalog_table` is the only storage parameter here that needs the stronger lock.
-                let needs_only_weak_lock = names.iter().all(|name| name != "user_catalog_table");
-                if needs_only_weak_lock {
-                    Effect::brief(ShareUpdateExclusive)
-                } else {
-                    self.report_brief_lock(table);
-                    Effect::brief(AccessExclusive)
-                }
-            }
+            TableAction::SetOptions(names) => self.set_storage_parameters(table, names),
             TableAction::SetStorage(_)
             | TableAction::SetCompression(_)
             | TableAction::ReplicaIdentity(_)
             | TableAction::RowSecurity
             | TableAction::Rule
-            | TableAction::Owner => {
-                self.report_brief_lock(table);
-                Effect::brief(AccessExclusive)
-            }
-            TableAction::Trigger => {
-                let message = format!(
-                    "Writes to {table} are blocked while the statement waits for or holds its lock; reads are not. Enabling or \
-                     disabling a trigger changes which rules are enforced."
-                );
-                self.add_relation_finding(table, "H54", Severity::Warning, message, String::new());
-                Effect::brief(ShareRowExclusive)
-            }
+            | TableAction::Owner => self.brief_exclusive_lock(table),
+            TableAction::Trigger => self.enable_or_disable_trigger(table),
             TableAction::AddConstraint(constraint) => self.add_constraint(table, constraint),
             TableAction::ValidateConstraint(name) => self.validate(table, name),
             TableAction::DropConstraint { name, .. } => self.drop_constraint(table, name),
             TableAction::AlterConstraint { name, enforced } => self.alter_constraint(table, name, *enforced),
             TableAction::RenameConstraint { .. } => Effect::brief(AccessExclusive),
-            TableAction::RenameColumn { from, to } => {
-                let suggested_sql = format!(
-                    "{EXPAND_HINT}\n-- Manually: a view provides both names while applications migrate.\n\
-                     CREATE VIEW {} AS SELECT *, {} AS {} FROM {table};",
-                    table.in_same_schema(identifier::with_suffix(&table.name, &format!("_with_{to}"))),
-                    quote(from),
-                    quote(to)
-                );
-                self.report_old_name_break(table, "renamed", suggested_sql);
-                Effect::brief(AccessExclusive)
-            }
-            TableAction::Rename(to) => {
-                let suggested_sql = format!(
-                    "{EXPAND_HINT}\n-- Manually: create an updatable view with the new name; the table keeps its name.\n\
-                     CREATE VIEW {} AS SELECT * FROM {table};",
-                    table.in_same_schema(to.clone())
-                );
-                self.report_old_name_break(table, "renamed", suggested_sql);
-                Effect::brief(AccessExclusive)
-            }
+            TableAction::RenameColumn { from, to } => self.rename_column(table, from, to),
+            TableAction::Rename(to) => self.rename_table(table, to),
             TableAction::SetSchema(_) => {
                 self.report_old_name_break(table, "moved", String::new());
                 Effect::brief(AccessExclusive)
@@ -300,17 +246,7 @@ impl Analyzer<'_> {
                 finalize,
             } => self.detach(table, child, *concurrently, *finalize),
             TableAction::SetLogged(_) | TableAction::SetAccessMethod(_) | TableAction::SetTablespace(_) => {
-                let message = format!(
-                    "All of {table} is copied to a new file while reads and writes are blocked, and the copy is written to \
-                     WAL."
-                );
-                let suggested_sql = format!(
-                    "-- Create a new table, fill it in batches, and swap the tables in one short transaction.\n\
-                     CREATE TABLE {} (LIKE {table} INCLUDING ALL);",
-                    table.in_same_schema(identifier::with_suffix(&table.name, "_new"))
-                );
-                self.danger(table, "H51", message, suggested_sql);
-                Effect::rewriting()
+                self.copy_to_new_storage(table)
             }
             TableAction::Inherit { parent, .. } => {
                 self.lock_relation(parent, ShareUpdateExclusive);
@@ -318,6 +254,85 @@ impl Analyzer<'_> {
             }
             TableAction::Other => Effect::brief(AccessExclusive),
         }
+    }
+
+    fn restart_identity(&mut self, table: &Name, column: &str) -> Effect {
+        let message = format!(
+            "The identity sequence of {column} restarts under a lock that blocks reads and writes. It may generate \
+             values that are already in use."
+        );
+        self.add_relation_finding(table, "H72", Severity::Warning, message, String::new());
+        Effect::brief(AccessExclusive)
+    }
+
+    fn drop_not_null(&mut self, table: &Name, column: &str) -> Effect {
+        let message =
+            format!("Clients that expect a value in {column} may now read NULL. The lock is brief.");
+        self.add_relation_finding(table, "H22", Severity::Advice, message, String::new());
+        Effect::brief(AccessExclusive)
+    }
+
+    fn set_expression(&mut self, table: &Name, column: &str, value: &Expr) -> Effect {
+        let message = format!(
+            "Changing the expression of {column} rewrites the table while reads and writes are blocked."
+        );
+        let suggested_sql = self.replace_generated_column(table, column, value);
+        self.danger(table, "H31", message, suggested_sql);
+        Effect::rewriting()
+    }
+
+    fn set_storage_parameters(&mut self, table: &Name, names: &[String]) -> Effect {
+        // `user_catalog_table` is the only storage parameter here that needs the stronger lock.
+        if names.iter().any(|name| name == "user_catalog_table") {
+            self.brief_exclusive_lock(table)
+        } else {
+            Effect::brief(ShareUpdateExclusive)
+        }
+    }
+
+    fn enable_or_disable_trigger(&mut self, table: &Name) -> Effect {
+        let message = format!(
+            "Writes to {table} are blocked while the statement waits for or holds its lock; reads are not. Enabling or \
+             disabling a trigger changes which rules are enforced."
+        );
+        self.add_relation_finding(table, "H54", Severity::Warning, message, String::new());
+        Effect::brief(ShareRowExclusive)
+    }
+
+    fn rename_column(&mut self, table: &Name, from: &str, to: &str) -> Effect {
+        let suggested_sql = format!(
+            "{EXPAND_HINT}\n-- Manually: a view provides both names while applications migrate.\n\
+             CREATE VIEW {} AS SELECT *, {} AS {} FROM {table};",
+            table.in_same_schema(identifier::with_suffix(&table.name, &format!("_with_{to}"))),
+            quote(from),
+            quote(to)
+        );
+        self.report_old_name_break(table, "renamed", suggested_sql);
+        Effect::brief(AccessExclusive)
+    }
+
+    fn rename_table(&mut self, table: &Name, to: &str) -> Effect {
+        let suggested_sql = format!(
+            "{EXPAND_HINT}\n-- Manually: create an updatable view with the new name; the table keeps its name.\n\
+             CREATE VIEW {} AS SELECT * FROM {table};",
+            table.in_same_schema(to)
+        );
+        self.report_old_name_break(table, "renamed", suggested_sql);
+        Effect::brief(AccessExclusive)
+    }
+
+    fn copy_to_new_storage(&mut self, table: &Name) -> Effect {
+        let message = format!(
+            "All of {table} is copied to a new file while reads and writes are blocked, and the copy is written to \
+             WAL."
+        );
+        let suggested_sql = format!(
+            "-- Create a new table, fill it in batches, and swap the tables in one short transaction.\n\
+             CREATE TABLE {} (LIKE {table} INCLUDING ALL);",
+            table.in_same_schema(identifier::with_suffix(&table.name, "_new"))
+        );
+        self.danger(table, "H51", message, suggested_sql);
+        Effect::rewriting()
     }
 
     fn drop_column(&mut self, table: &Name, column: &str) -> Effect {
@@ -338,7 +353,8 @@ impl Analyzer<'_> {
         Effect::brief(AccessExclusive)
     }
 
-    fn report_brief_lock(&mut self, table: &Name) {
+    /// Analyzes a subcommand whose only risk is the wait for its `ACCESS EXCLUSIVE` lock.
+    fn brief_exclusive_lock(&mut self, table: &Name) -> Effect {
         let message = format!(
             "The statement needs a brief ACCESS EXCLUSIVE lock on {table}, and other queries queue behind it while it waits \
              for running transactions."
@@ -350,6 +366,7 @@ impl Analyzer<'_> {
             message,
             "SET lock_timeout = '100ms'; -- and try again".to_owned(),
         );
+        Effect::brief(AccessExclusive)
     }
 
     /// Records an `ACCESS SHARE` lock on each relation and, for a view, on the relations that it reads.

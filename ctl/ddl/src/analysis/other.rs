@@ -75,15 +75,9 @@ impl Analyzer<'_> {
                 all_tables,
                 ..
             } => {
-                for table in tables {
-                    self.lock_relation(table, ShareUpdateExclusive);
-                }
+                self.lock_relations(tables, ShareUpdateExclusive);
                 if *all_tables || !tables.is_empty() {
-                    let message = format!(
-                        "Publication {name} takes a lock on each table that blocks VACUUM, VALIDATE and CREATE INDEX \
-                         CONCURRENTLY, and later DDL on these tables must be applied to the subscribers first."
-                    );
-                    self.add_finding("H69", Severity::Warning, message, String::new());
+                    self.report_publication(name);
                 }
             }
             StatementKind::CreateStatistics { table: Some(table) }
@@ -91,15 +85,11 @@ impl Analyzer<'_> {
                 self.lock_relation(table, ShareUpdateExclusive);
             }
             StatementKind::Analyze { tables } | StatementKind::Vacuum { tables } => {
-                for table in tables {
-                    self.lock_relation(table, ShareUpdateExclusive);
-                }
+                self.lock_relations(tables, ShareUpdateExclusive)
             }
             // `GRANT` locks its tables only from PostgreSQL 18 on.
             StatementKind::Grant { tables } if self.context.version >= 18 => {
-                for table in tables {
-                    self.lock_relation(table, AccessShare);
-                }
+                self.lock_relations(tables, AccessShare)
             }
             StatementKind::Insert { table, reads, .. } => {
                 self.lock_for_reading(reads);
@@ -120,9 +110,7 @@ impl Analyzer<'_> {
                 self.lock_for_reading(reads);
                 // The query has a locking clause, such as `FOR UPDATE`.
                 if *locking {
-                    for table in reads {
-                        self.lock_relation(table, RowShare);
-                    }
+                    self.lock_relations(reads, RowShare);
                 }
             }
             StatementKind::Update { table, filtered, .. } | StatementKind::Delete { table, filtered } => {
@@ -138,16 +126,27 @@ impl Analyzer<'_> {
             StatementKind::MoveAllInTablespace { what, tablespace } => {
                 self.move_all_in_tablespace(what, tablespace)
             }
-            StatementKind::Opaque { what } => {
-                let message = format!(
-                    "The effects of {what} cannot be analyzed, so its locks, rewrites and scans are unknown. Write the \
-                     statements out, or trace it on a copy of the schema."
-                );
-                self.add_finding("H74", Severity::Warning, message, String::new());
-            }
+            StatementKind::Opaque { what } => self.report_unknown_effects(what),
             // The remaining statements are analyzed elsewhere, or have no lock or finding to record.
             _ => {}
         }
+    }
+
+    fn report_publication(&mut self, name: &str) {
+        let message = format!(
+            "Publication {name} takes a lock on each table that blocks VACUUM, VALIDATE and CREATE INDEX \
+             CONCURRENTLY, and later DDL on these tables must be applied to the subscribers first."
+        );
+        self.add_finding("H69", Severity::Warning, message, String::new());
+    }
+
+    /// `what` is a command such as `DO`, whose effects its text does not show.
+    fn report_unknown_effects(&mut self, what: &str) {
+        let message = format!(
+            "The effects of {what} cannot be analyzed, so its locks, rewrites and scans are unknown. Write the \
+             statements out, or trace it on a copy of the schema."
+        );
+        self.add_finding("H74", Severity::Warning, message, String::new());
     }
 
     /// Analyzes the `OR REPLACE` of `CREATE VIEW`.
@@ -277,6 +276,12 @@ impl Analyzer<'_> {
         self.lock(&table, mode);
     }
 
+    fn lock_relations(&mut self, tables: &[Name], mode: LockMode) {
+        for table in tables {
+            self.lock_relation(table, mode);
+        }
+    }
+
     /// Analyzes a command that rewrites whole tables, such as `VACUUM FULL` or `CLUSTER`.
     fn repack(&mut self, command: &str, tables: &[Name], concurrently: bool) {
         for table in tables {
@@ -316,21 +321,7 @@ impl Analyzer<'_> {
             let table = self.catalog.resolve(table);
             let mut emptied = self.tree(&table, false);
             if cascade {
-                // Follow the foreign keys transitively. `emptied` also serves as the work queue.
-                let mut next_index = 0;
-                while let Some(parent) = emptied.get(next_index).cloned() {
-                    next_index += 1;
-                    let children: Vec<Name> = self
-                        .catalog
-                        .referencing(&parent)
-                        .map(|(child, _)| child.clone())
-                        .collect();
-                    for child in children {
-                        if !emptied.contains(&child) {
-                            emptied.push(child);
-                        }
-                    }
-                }
+                self.add_referencing_tables(&mut emptied);
             }
             for relation in &emptied {
                 self.lock(relation, AccessExclusive);
@@ -344,6 +335,20 @@ impl Analyzer<'_> {
                 }
             );
             self.danger(&table, "H62", message, batched_delete_sql(&table));
+        }
+    }
+
+    /// Adds the tables that reference one of `tables`, following foreign keys transitively.
+    fn add_referencing_tables(&self, tables: &mut Vec<Name>) {
+        // `tables` also serves as the work queue.
+        let mut next_index = 0;
+        while let Some(parent) = tables.get(next_index).cloned() {
+            next_index += 1;
+            for (child, _) in self.catalog.referencing(&parent) {
+                if !tables.contains(child) {
+                    tables.push(child.clone());
+                }
+            }
         }
     }
 
@@ -365,14 +370,12 @@ impl Analyzer<'_> {
             return;
         }
         self.lock(&view, AccessExclusive);
-        if with_data {
-            self.rewrite(&view);
-        }
         if !with_data {
             let message = format!("{view} is emptied, and queries on it fail until it is refreshed.");
             self.danger(&view, "H67", message, String::new());
             return;
         }
+        self.rewrite(&view);
         // CONCURRENTLY requires a unique index on plain columns, without a predicate.
         let has_unique_index = self
             .catalog

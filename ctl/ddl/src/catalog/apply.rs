@@ -6,8 +6,8 @@
 
 use super::{Catalog, Domain, Index, Kind, Sequence, Table, Trigger};
 use crate::model::{
-    AlteredKind, DomainAction, DroppedKind, IndexAction, Name, StatementKind, TableAction, TablePart,
-    TypeAction,
+    AlteredKind, Body, DomainAction, DroppedKind, IndexAction, Name, StatementKind, TableAction, TablePart,
+    TypeAction, TypeName,
 };
 
 impl Catalog {
@@ -33,27 +33,14 @@ impl Catalog {
                 domain,
                 ty,
                 constrained,
-            } => {
-                let domain_info = Domain {
-                    base: ty.clone(),
-                    constrained: *constrained,
-                    created_in: self.file,
-                };
-                self.domains.insert(self.qualify_new(domain), domain_info);
-            }
+            } => self.create_domain(domain, ty, *constrained),
             StatementKind::AlterDomain { domain, what } => self.alter_domain(domain, what),
             StatementKind::CreateType { name, .. } => {
                 self.types.insert(self.qualify_new(name), self.file);
             }
             StatementKind::AlterType { name, what } => self.alter_type(name, what),
             StatementKind::CreateFunction { name, volatile, body } => {
-                let entry = self.functions.entry(name.name.clone()).or_default();
-                entry.volatile = *volatile;
-                // Overloads share one entry, because a call could resolve to any of them.
-                entry.body.words.extend(body.words.iter().cloned());
-                entry.body.calls.extend(body.calls.iter().cloned());
-                // A body is `opaque` if it cannot be analyzed, for example because it uses dynamic SQL.
-                entry.body.opaque |= body.opaque;
+                self.create_function(name, *volatile, body)
             }
             // Record the function behind the operator, which a statement can call without naming it.
             StatementKind::CreateOperator { function } => {
@@ -104,23 +91,29 @@ impl Catalog {
         let mut table = self.resolve(table);
         for part in parts {
             self.alter_table(kind, &mut table, &part.action);
-            let second_word = part
-                .sql
-                .split_whitespace()
-                .nth(1)
-                .unwrap_or_default()
-                .to_lowercase();
+            self.track_table_flags(&table, part);
+        }
+    }
+
+    /// Tracks the properties that the parsed action omits, and that are therefore read from the subcommand's text.
+    fn track_table_flags(&mut self, table: &Name, part: &TablePart) {
+        let second_word = part
+            .sql
+            .split_whitespace()
+            .nth(1)
+            .unwrap_or_default()
+            .to_lowercase();
+        match part.action {
             // In ENABLE REPLICA TRIGGER and ENABLE ALWAYS RULE, another word precedes the kind of object.
-            if matches!(part.action, TableAction::Trigger | TableAction::Rule)
-                && second_word != "trigger"
-                && second_word != "rule"
-            {
-                self.update_table(&table, |entry| entry.fires_on_replica = true);
+            TableAction::Trigger | TableAction::Rule if second_word != "trigger" && second_word != "rule" => {
+                self.update_table(table, |entry| entry.fires_on_replica = true);
             }
-            // The second word of NO FORCE ROW LEVEL SECURITY is "force".
-            if part.action == TableAction::RowSecurity && part.sql.to_lowercase().contains("force") {
-                self.update_table(&table, |entry| entry.forces_row_security = second_word != "force");
+            TableAction::RowSecurity if part.sql.to_lowercase().contains("force") => {
+                // The subcommand is FORCE ROW LEVEL SECURITY or NO FORCE ROW LEVEL SECURITY.
+                let is_no_force = second_word == "force";
+                self.update_table(table, |entry| entry.forces_row_security = !is_no_force);
             }
+            _ => {}
         }
     }
 
@@ -219,6 +212,25 @@ impl Catalog {
                 owned_by,
             },
         );
+    }
+
+    fn create_domain(&mut self, name: &Name, base: &TypeName, constrained: bool) {
+        let domain = Domain {
+            base: base.clone(),
+            constrained,
+            created_in: self.file,
+        };
+        self.domains.insert(self.qualify_new(name), domain);
+    }
+
+    fn create_function(&mut self, name: &Name, volatile: bool, body: &Body) {
+        // Overloads share one entry, because a call could resolve to any of them.
+        let entry = self.functions.entry(name.name.clone()).or_default();
+        entry.volatile = volatile;
+        entry.body.words.extend(body.words.iter().cloned());
+        entry.body.calls.extend(body.calls.iter().cloned());
+        // A body is `opaque` if it cannot be analyzed, for example because it uses dynamic SQL.
+        entry.body.opaque |= body.opaque;
     }
 
     fn alter_domain(&mut self, domain: &Name, action: &DomainAction) {

@@ -1,7 +1,7 @@
 //! Reproduces the names that PostgreSQL generates for unnamed constraints and indexes.
 
 use super::Catalog;
-use crate::model::{Constraint, ConstraintKind, Name, identifier};
+use crate::model::{Constraint, ConstraintKind, Expr, Name, identifier};
 use crate::parse::{key_names, key_parts};
 
 /// Names that the current statement assigns or frees, and that are not yet reflected in the catalog.
@@ -27,16 +27,16 @@ impl PendingNames {
 }
 
 impl Catalog {
-    /// Generates a name of the form `table_second_label`, with a numeric suffix if that name is taken. `second` holds
+    /// Generates a name of the form `table_middle_label`, with a numeric suffix if that name is taken. `middle` holds
     /// the column names or is empty, and `label` is a suffix such as `idx` or `pkey`.
     #[must_use]
-    pub fn choose_name(&self, table: &Name, second: &str, label: &str, names: &PendingNames) -> String {
-        let plain = object_name(&table.name, second, label);
+    pub fn choose_name(&self, table: &Name, middle: &str, label: &str, names: &PendingNames) -> String {
+        let plain = object_name(&table.name, middle, label);
         if !names.is_taken(&plain, self, table) {
             return plain;
         }
         (1_u64..)
-            .map(|number| object_name(&table.name, second, &format!("{label}{number}")))
+            .map(|number| object_name(&table.name, middle, &format!("{label}{number}")))
             .find(|name| !names.is_taken(name, self, table))
             .unwrap_or(plain)
     }
@@ -53,26 +53,10 @@ impl Catalog {
         if let Some(name) = &constraint.name {
             return name.clone();
         }
-        let (second, label) = match &constraint.kind {
+        let (middle, label) = match &constraint.kind {
             ConstraintKind::NotNull { column } => (column.clone(), "not_null"),
             ConstraintKind::Check(expr) => {
-                // A name in the condition may be an SQL keyword. If the table is known, count only its columns.
-                let mut columns: Vec<&String> = expr
-                    .names
-                    .iter()
-                    .filter(|name| {
-                        self.table(table).is_none()
-                            || self.column(table, name).is_some()
-                            || names.columns.contains(name)
-                    })
-                    .collect();
-                columns.sort();
-                columns.dedup();
-                match columns.as_slice() {
-                    [column] => ((*column).clone(), "check"),
-                    [column, ..] if self.table(table).is_none() => ((*column).clone(), "check"),
-                    _ => (String::new(), "check"),
-                }
+                (self.check_column(table, expr, names).unwrap_or_default(), "check")
             }
             ConstraintKind::Unique {
                 index: Some(index), ..
@@ -89,30 +73,43 @@ impl Catalog {
             ConstraintKind::ForeignKey { columns, .. } => (columns.join("_"), "fkey"),
             ConstraintKind::Exclude { columns } => (columns.join("_"), "excl"),
         };
-        self.choose_name(table, &second, label, names)
+        self.choose_name(table, &middle, label, names)
+    }
+
+    /// Returns the column after which a CHECK constraint is named. The server names one only if the condition uses no
+    /// other column.
+    fn check_column(&self, table: &Name, condition: &Expr, names: &PendingNames) -> Option<String> {
+        // A name in the condition may be an SQL keyword. If the table is known, count only its columns.
+        if self.table(table).is_none() {
+            return condition.names.iter().min().cloned();
+        }
+        let is_column = |name: &&String| self.column(table, name).is_some() || names.columns.contains(name);
+        let mut columns = condition.names.iter().filter(is_column);
+        let first = columns.next()?;
+        columns.all(|other| other == first).then(|| first.clone())
     }
 }
 
 /// Joins the parts with `_`, truncating the longer of the first two until the name fits.
-pub(super) fn object_name(first: &str, second: &str, label: &str) -> String {
-    let separators = if second.is_empty() { 1 } else { 2 };
+pub(super) fn object_name(first: &str, middle: &str, label: &str) -> String {
+    let separators = if middle.is_empty() { 1 } else { 2 };
     let available = identifier::MAX_BYTES.saturating_sub(label.len() + separators);
-    let (mut first_len, mut second_len) = (first.len(), second.len());
-    while first_len + second_len > available {
-        if first_len > second_len {
+    let (mut first_len, mut middle_len) = (first.len(), middle.len());
+    while first_len + middle_len > available {
+        if first_len > middle_len {
             first_len -= 1;
         } else {
-            second_len -= 1;
+            middle_len -= 1;
         }
     }
-    let (first, second) = (
+    let (first, middle) = (
         identifier::clip(first, first_len),
-        identifier::clip(second, second_len),
+        identifier::clip(middle, middle_len),
     );
-    if second.is_empty() {
+    if middle.is_empty() {
         format!("{first}_{label}")
     } else {
-        format!("{first}_{second}_{label}")
+        format!("{first}_{middle}_{label}")
     }
 }
 

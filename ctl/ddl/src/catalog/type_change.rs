@@ -72,43 +72,55 @@ fn scalar_cost(old: &TypeName, new: &TypeName) -> TypeChangeCost {
     if same_type(old, new) {
         return FREE;
     }
-    // `mods` holds the type modifiers, such as the 10 in `varchar(10)`. A type without a modifier has no limit.
-    let limit_not_reduced = match (old.mods.first(), new.mods.first()) {
+    if old.base == new.base {
+        return if modifiers_keep_values(old, new) {
+            FREE
+        } else {
+            TypeChangeCost::Rewrite
+        };
+    }
+    let fits = limit_not_reduced(old, new);
+    match (old.base.as_str(), new.base.as_str()) {
+        ("varchar", "text") | ("cidr", "inet") => FREE,
+        ("text" | "citext", "varchar") if fits => FREE,
+        ("timestamp", "timestamptz") | ("timestamptz", "timestamp") if new.mods.is_empty() => {
+            TypeChangeCost::FreeInUtc
+        }
+        ("citext" | "xml", "text") | ("text" | "varchar", "citext") | ("bit", "varbit") if fits => {
+            FREE_OTHER_OPERATORS
+        }
+        ("int4", "oid") | ("oid", "int4") => FREE_OTHER_OPERATORS,
+        ("regclass" | "regproc" | "regtype", "oid" | "int4") => FREE_OTHER_OPERATORS,
+        ("oid" | "int4", "regclass" | "regproc" | "regtype") => FREE_OTHER_OPERATORS,
+        _ => TypeChangeCost::Rewrite,
+    }
+}
+
+/// Returns whether the server can change only the modifiers of a type without touching the stored values.
+fn modifiers_keep_values(old: &TypeName, new: &TypeName) -> bool {
+    const MAX_TIME_PRECISION: i64 = 6;
+    match new.base.as_str() {
+        "varchar" | "varbit" => limit_not_reduced(old, new),
+        "numeric" => limit_not_reduced(old, new) && (new.mods.is_empty() || scale(old) == scale(new)),
+        "timestamp" | "timestamptz" | "time" | "timetz" | "interval" => {
+            limit_not_reduced(old, new) || new.mods.first() == Some(&MAX_TIME_PRECISION)
+        }
+        _ => false,
+    }
+}
+
+/// Compares the first type modifiers, such as the 10 in `varchar(10)`. A type without a modifier has no limit.
+fn limit_not_reduced(old: &TypeName, new: &TypeName) -> bool {
+    match (old.mods.first(), new.mods.first()) {
         (_, None) => true,
         (Some(old), Some(new)) => new >= old,
         (None, Some(_)) => false,
-    };
-    match (old.base.as_str(), new.base.as_str()) {
-        ("varchar", "varchar") | ("varbit", "varbit") | ("text" | "citext", "varchar") if limit_not_reduced => FREE,
-        ("varchar", "text") => FREE,
-        ("numeric", "numeric") => match (old.mods.as_slice(), new.mods.as_slice()) {
-            (_, []) => FREE,
-            ([precision, scale @ ..], [wider, new_scale @ ..])
-                if wider >= precision && scale.first().unwrap_or(&0) == new_scale.first().unwrap_or(&0) =>
-            {
-                FREE
-            }
-            _ => TypeChangeCost::Rewrite,
-        },
-        ("timestamp", "timestamp") | ("timestamptz", "timestamptz") | ("time", "time") | ("timetz", "timetz")
-        | ("interval", "interval")
-            // Six digits is the maximum precision.
-            if limit_not_reduced || new.mods.first() == Some(&6) =>
-        {
-            FREE
-        }
-        ("timestamp", "timestamptz") | ("timestamptz", "timestamp") if new.mods.is_empty() => TypeChangeCost::FreeInUtc,
-        ("citext" | "xml", "text") | ("text" | "varchar", "citext") | ("citext", "varchar") if limit_not_reduced => {
-            FREE_OTHER_OPERATORS
-        }
-        ("cidr", "inet") => FREE,
-        ("int4", "oid") | ("oid", "int4") => FREE_OTHER_OPERATORS,
-        ("regclass" | "regproc" | "regtype", "oid" | "int4") | ("oid" | "int4", "regclass" | "regproc" | "regtype") => {
-            FREE_OTHER_OPERATORS
-        }
-        ("bit", "varbit") if limit_not_reduced => FREE_OTHER_OPERATORS,
-        _ => TypeChangeCost::Rewrite,
     }
+}
+
+/// Returns the scale of `numeric(precision, scale)`, which is zero if it is omitted.
+fn scale(numeric: &TypeName) -> i64 {
+    numeric.mods.get(1).copied().unwrap_or(0)
 }
 
 fn cost_from_unknown_type(new: &TypeName) -> TypeChangeCost {

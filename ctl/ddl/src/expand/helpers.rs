@@ -1,4 +1,8 @@
-//! Creates and calls the functions of `helpers.sql`, which exist in a version's schema until it is contracted.
+//! Generates the SQL that creates, calls and drops the functions in `helpers.sql`.
+//!
+//! The steps of `pgctl ddl expand` and `pgctl ddl contract` call these functions. They are created in the schema that
+//! holds the new application's views (the *version*), and exist until the contraction ends the change. A *replacement*
+//! (`twin`) is the copy of a constraint for a column of the new type, and the *backfill* fills that column in batches.
 
 use super::{Constraint, Expansion, Table, literal};
 

@@ -1,12 +1,13 @@
-//! Keeps `INSERT ... ON CONFLICT` working while a unique index and its replacement both exist.
+//! Keeps `INSERT ... ON CONFLICT` working while `pgctl ddl expand` changes the type of a key column. During that time,
+//! the table has both the unique index and its *replacement*, the same index on the added column of the new type.
 //!
 //! Only one of the two is the statement's arbiter. If two sessions insert the same new key at the same moment, the
 //! other index raises a duplicate key error. A trigger therefore makes the second session wait for the first before
 //! either reaches an index.
 //!
-//! The trigger inserts the key into an empty, unlogged table with the same unique index, and deletes it again. That
-//! blocks equal keys until the transaction ends. Unlike advisory locks, it needs no shared memory and follows the
-//! index's own definition of equality.
+//! The trigger inserts the key into a *key table*, an empty, unlogged table with the same unique index, and deletes it
+//! again. That blocks equal keys until the transaction ends. Unlike advisory locks, it needs no shared memory and
+//! follows the index's own definition of equality.
 
 use super::create_version::exclusive_locks;
 use super::functions::{create_function_sql, function_name};
@@ -102,6 +103,7 @@ END IF; END IF;",
     )
 }
 
+/// Lists the columns of the original index, each with a `prefix` such as `NEW.`.
 fn column_list(index: &Index, prefix: &str) -> String {
     let names = index.source.column_names.iter();
     Vec::from_iter(names.map(|name| format!("{prefix}{}", quote(name)))).join(", ")

@@ -1,12 +1,18 @@
-//! Updates a recorded expansion with the migrations that were applied since. The result of the contraction must be the
-//! same as if those migrations had followed a plain `ALTER TABLE`.
+//! Prepares `pgctl ddl contract`, which ends an expand-and-contract migration, by accounting for the migrations that
+//! were applied since the expansion. The result must be the same as if they had followed a plain `ALTER TABLE`.
+//!
+//! The expansion gave each changing column a *shadow column* of the new type, and each of its indexes and constraints a
+//! *replacement* (`twin`) on that column. This module plans the replacements again from the current schema, reuses
+//! those that still match, and builds the others.
+//!
+//! `recorded` is a table as the expansion stored it, and `current` is what the server reports about it now.
 
 use super::create_version::{Addition, table_index_step, validate_step};
 use super::facts::{ColumnFacts, Facts, State, TableFacts, Version};
 use super::partitions::{local_dependents, with_current_partitions};
 use super::replacements::{self, is_replacement};
 use super::validate::{identity_of, not_null_check_name};
-use super::{Expansion, Shadow, Table, key_locks};
+use super::{Expansion, Index, Shadow, Table, key_locks};
 use crate::plan::Step;
 
 /// Returns the tables that remain to be contracted, and the steps that build their missing replacements.
@@ -27,11 +33,11 @@ pub fn reconcile(
         let recorded = position.map_or(&unrecorded, |at| &expansion.tables[at]);
         for at in reuse_indexes(table, recorded, current) {
             let index = &table.indexes[at];
-            errors.extend(replacements::build_error(current, index));
-            if table.partitioned {
-                errors.push(dependent_error(current, &format!("the index {}", index.name)));
-            }
-            if let Some(position) = position.filter(|_| index.unique) {
+            errors.extend(missing_index_errors(table, index, current));
+            // A second unique index needs the trigger that keeps upserts working.
+            if index.unique
+                && let Some(position) = position
+            {
                 steps.extend(key_locks::step(expansion, table, position));
             }
             steps.push(table_index_step(table, index));
@@ -47,6 +53,15 @@ pub fn reconcile(
     } else {
         Err(errors)
     }
+}
+
+/// Returns the reasons why the missing replacement of `index` cannot be built.
+fn missing_index_errors(table: &Table, index: &Index, current: &TableFacts) -> Vec<String> {
+    let mut errors = Vec::from_iter(replacements::build_error(current, index));
+    if table.partitioned {
+        errors.push(dependent_error(current, &format!("the index {}", index.name)));
+    }
+    errors
 }
 
 fn partition_errors(table: &Table, current: &TableFacts, facts: &Facts) -> Vec<String> {
@@ -87,16 +102,7 @@ fn current_tables(version: &Version, facts: &Facts, errors: &mut Vec<String>) ->
             continue;
         };
         let mut table = recorded.clone();
-        for column in &mut table.columns {
-            if let (Some(shadow), Some(now)) = (&mut column.shadow, current.column(&column.name))
-                && let Err(conflict) = update_shadow(shadow, now, &current.schema)
-            {
-                errors.push(format!(
-                    "{}: column {} was altered after the expansion, and {conflict}; restore that, contract, and repeat the migration",
-                    current.sql(), column.name
-                ));
-            }
-        }
+        errors.extend(update_shadows(&mut table, current));
         tables.push(table);
     }
     for other in facts.tables.iter().filter(|it| it.root.is_none()) {
@@ -111,6 +117,25 @@ fn current_tables(version: &Version, facts: &Facts, errors: &mut Vec<String>) ->
         }
     }
     tables
+}
+
+/// Updates each shadow column from its old column, and returns an error for each conflict.
+fn update_shadows(table: &mut Table, current: &TableFacts) -> Vec<String> {
+    let mut errors = Vec::new();
+    for column in &mut table.columns {
+        let (Some(shadow), Some(now)) = (&mut column.shadow, current.column(&column.name)) else {
+            continue;
+        };
+        if let Err(conflict) = update_shadow(shadow, now, &current.schema) {
+            errors.push(format!(
+                "{}: column {} was altered after the expansion, and {conflict}; restore that, contract, and \
+                 repeat the migration",
+                current.sql(),
+                column.name
+            ));
+        }
+    }
+    errors
 }
 
 /// Returns whether all changing columns of the table and their shadow columns still exist.
@@ -134,6 +159,7 @@ enum Conflict {
     NotNull,
 }
 
+/// Applies to `shadow` the changes that its old column, described by `now`, has received since the expansion.
 fn update_shadow(shadow: &mut Shadow, now: &ColumnFacts, schema: &str) -> Result<(), Conflict> {
     let was_identity = shadow.identity.is_some();
     shadow.source = now.clone();

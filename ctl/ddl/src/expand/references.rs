@@ -1,4 +1,8 @@
-//! Follows foreign keys from the changing columns to the tables that reference them.
+//! Finds the tables that `pgctl ddl expand` must also change, because their foreign keys reference a column whose type
+//! changes.
+//!
+//! A `Change` is what the user has requested, and `Facts` is the server's description of the tables. A *widening* is a
+//! change that turns an integer key into `bigint`, together with all columns that reference it.
 
 use super::facts::{Facts, Reference, TableFacts};
 use super::{Change, Expansion};

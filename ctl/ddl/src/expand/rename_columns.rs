@@ -6,57 +6,53 @@ use crate::model::{identifier, quote};
 /// `::`, collations and qualified names are unchanged. Syntax that the server never emits is not handled.
 pub fn rename_columns(sql: &str, mut new_name: impl FnMut(&str) -> Option<String>) -> String {
     let mut output = String::with_capacity(sql.len());
-    let mut rest = sql;
-    let mut preceding = String::new();
-    while let Some(first) = rest.chars().next() {
-        // Determine the length of the next token.
-        let length = match first {
-            '\'' => string_len(rest),
-            '"' => quoted_identifier_len(rest),
-            c if identifier::is_start(c) => {
-                let word = identifier_len(rest);
-                // A lone `E` before a quote starts an escape string.
-                if word == 1 && matches!(first, 'e' | 'E') && rest[1..].starts_with('\'') {
-                    1 + escape_string_len(&rest[1..])
-                } else {
-                    word
-                }
-            }
-            c if c.is_ascii_digit() => number_len(rest),
-            c => c.len_utf8(),
+    let mut start = 0;
+    while let Some(first) = sql[start..].chars().next() {
+        let (before, rest) = sql.split_at(start);
+        let (token, after) = rest.split_at(token_len(rest, first));
+        let replacement = if is_identifier(token) && is_column_position(before, after) {
+            new_name(&identifier::fold(token))
+        } else {
+            None
         };
-        let (word, after) = rest.split_at(length);
-        // If the token is an identifier, get the name that it stands for: unquoted, or folded to lowercase.
-        let folded = match first {
-            '"' if length > 1 && word.ends_with('"') => Some(identifier::fold(word)),
-            c if identifier::is_start(c) && !word.ends_with('\'') => Some(identifier::fold(word)),
-            _ => None,
-        };
-        // Exclude qualified names, types, collations and function calls.
-        let may_be_column = !preceding.ends_with('.')
-            && !preceding.ends_with("::")
-            && !preceding.to_ascii_lowercase().ends_with("collate ")
-            && !after.trim_start().starts_with('(')
-            && !after.starts_with('.');
-        match folded
-            .filter(|_| may_be_column)
-            .and_then(|folded| new_name(&folded))
-        {
-            Some(replacement) => output.push_str(&quote(&replacement)),
-            None => output.push_str(word),
+        match replacement {
+            Some(name) => output.push_str(&quote(&name)),
+            None => output.push_str(token),
         }
-        preceding.push_str(word);
-        // Only the end of the preceding text is ever examined, so keep about 32 bytes of it.
-        if preceding.len() > 64 {
-            let keep = preceding.len() - 32;
-            let at = (keep..preceding.len())
-                .find(|at| preceding.is_char_boundary(*at))
-                .unwrap_or(keep);
-            preceding.drain(..at);
-        }
-        rest = after;
+        start += token.len();
     }
     output
+}
+
+/// Returns the length of the token at the start of `text`, whose first character is `first`.
+fn token_len(text: &str, first: char) -> usize {
+    match first {
+        '\'' => string_len(text),
+        '"' => quoted_identifier_len(text),
+        'e' | 'E' if text[1..].starts_with('\'') => 1 + escape_string_len(&text[1..]),
+        c if identifier::is_start(c) => identifier_len(text),
+        c if c.is_ascii_digit() => number_len(text),
+        c => c.len_utf8(),
+    }
+}
+
+fn is_identifier(token: &str) -> bool {
+    match token.strip_prefix('"') {
+        Some(quoted) => quoted.ends_with('"'),
+        // An `E'...'` literal starts like an identifier.
+        None => token.starts_with(identifier::is_start) && !token.ends_with('\''),
+    }
+}
+
+/// Returns whether an identifier between these two parts of an expression can be a column.
+fn is_column_position(before: &str, after: &str) -> bool {
+    const COLLATE: &str = "collate ";
+    let is_qualified_name = before.ends_with('.') || after.starts_with('.');
+    let is_type = before.ends_with("::");
+    let last_bytes = &before.as_bytes()[before.len().saturating_sub(COLLATE.len())..];
+    let is_collation = last_bytes.eq_ignore_ascii_case(COLLATE.as_bytes());
+    let is_function = after.trim_start().starts_with('(');
+    !(is_qualified_name || is_type || is_collation || is_function)
 }
 
 /// Returns the length of a string literal up to its next quote. A doubled quote is treated as two adjacent literals,

@@ -1,9 +1,14 @@
-//! Plans a replacement (`twin`) for each index and constraint of the changing columns, and rejects all other objects
-//! that depend on them. Both expansion and contraction do this, from the catalog as it is then.
+//! Plans what happens to the objects that depend on a column whose type `pgctl ddl expand` changes.
+//!
+//! The column gets a *shadow column* of the new type, which later takes its place. Each index and constraint on it gets
+//! a *replacement* (`twin`) on the shadow column. Any other dependent object is an error.
+//!
+//! Both the expansion, which adds the shadow columns, and the contraction, which swaps them in, make this plan from the
+//! schema as it is then. A `Table` is the plan for one table, and the `Facts` types are the server's description.
 
-use super::facts::{ConstraintFacts, Facts, IndexFacts, TableFacts, Version};
+use super::facts::{ConstraintFacts, Dependent, Facts, IndexFacts, TableFacts, Version};
 use super::rename_columns::rename_columns;
-use super::{Constraint, Index, Key, Table};
+use super::{Constraint, Index, Key, Shadow, Table};
 use crate::model::{identifier, quote};
 
 /// The name prefix of shadow columns, indexes and constraints until they replace the originals.
@@ -94,46 +99,49 @@ impl Planner<'_> {
         let (table, current) = (self.table, self.current);
         let mut old_views = Vec::new();
         for (column, shadow) in table.shadows() {
-            let name = &column.name;
-            self.reject_properties("column", name, &shadow.source.unsupported);
+            self.reject_properties("column", &column.name, &shadow.source.unsupported);
             for dependent in current
                 .dependents
                 .iter()
                 .filter(|it| it.column == shadow.source.number)
             {
-                let version = versions
-                    .iter()
-                    .find(|it| Some(&it.version) == dependent.view_schema.as_ref());
-                let hint = match version.zip(dependent.view.as_ref()) {
-                    Some(_) if table.without_view => "remove it with `pgctl ddl contract --drop-views`",
-                    Some((version, view)) => {
-                        old_views.push(format!("{}.{}", quote(&version.version), quote(view)));
-                        continue;
-                    }
-                    None if dependent.publication.is_some() => {
-                        "temporarily publish the whole table to subscribers that have the new columns, or remove the table from the publication"
-                    }
-                    None => "drop it, and recreate it after the version is contracted",
-                };
-                self.reject(format!("{} depends on {name}: {hint}", dependent.describe()));
+                match view_of_version(dependent, versions) {
+                    Some(view) if !table.without_view => old_views.push(view),
+                    Some(_) => self.reject_dependent(
+                        dependent,
+                        &column.name,
+                        "remove it with `pgctl ddl contract --drop-views`",
+                    ),
+                    None => self.reject_dependent(dependent, &column.name, removal_hint(dependent)),
+                }
             }
-            for (reference, _) in current.references_to(name) {
-                let why = if shadow.up.is_some() {
-                    "so its values cannot be converted with USING"
-                } else if !self.all.iter().any(|it| it.sql() == reference.table_sql()) {
-                    "and was added during planning; repeat the command"
-                } else {
-                    continue;
-                };
-                self.reject(format!(
-                    "foreign key {} of {} references {name}, {why}",
-                    reference.constraint, reference.table
-                ));
-            }
+            self.check_references(&column.name, shadow);
         }
         old_views.sort();
         old_views.dedup();
         old_views
+    }
+
+    fn reject_dependent(&mut self, dependent: &Dependent, name: &str, hint: &str) {
+        self.reject(format!("{} depends on {name}: {hint}", dependent.describe()));
+    }
+
+    /// Rejects the foreign keys that reference the column `name` and cannot be replaced.
+    fn check_references(&mut self, name: &str, shadow: &Shadow) {
+        let current = self.current;
+        for (reference, _) in current.references_to(name) {
+            let why = if shadow.up.is_some() {
+                "so its values cannot be converted with USING"
+            } else if !self.all.iter().any(|it| it.sql() == reference.table_sql()) {
+                "and was added during planning; repeat the command"
+            } else {
+                continue;
+            };
+            self.reject(format!(
+                "foreign key {} of {} references {name}, {why}",
+                reference.constraint, reference.table
+            ));
+        }
     }
 
     /// Returns the name of a changing column among these attribute numbers.
@@ -146,6 +154,7 @@ impl Planner<'_> {
         Some(column.name.clone())
     }
 
+    /// Plans the replacement of `index`, or returns `None` if it uses no changing column.
     fn index(&mut self, index: &IndexFacts) -> Option<Index> {
         let column = self.changing_column(index.columns.as_deref())?;
         let name = &index.name;
@@ -172,22 +181,15 @@ impl Planner<'_> {
         })
     }
 
+    /// Plans the replacement of `constraint`, or returns `None` if it needs none or cannot have one.
     fn constraint(&mut self, constraint: &ConstraintFacts) -> Option<Constraint> {
         // The server maintains the copies of a foreign key for the partitions of the referenced table.
         if constraint.inherited {
             return None;
         }
-        let parent = constraint.target.as_ref().and_then(|(schema, name)| {
-            self.all
-                .iter()
-                .find(|it| it.schema == *schema && it.name == *name)
-        });
-        let parent = parent.filter(|it| {
-            it.shadows()
-                .any(|(column, _)| constraint.referenced.contains(&column.name))
-        });
-        if parent.is_none() {
-            self.changing_column(constraint.columns.as_deref())?;
+        let parent = changing_referenced_table(constraint, self.all);
+        if parent.is_none() && self.changing_column(constraint.columns.as_deref()).is_none() {
+            return None;
         }
         let name = &constraint.name;
         self.reject_properties("constraint", name, &constraint.unsupported);
@@ -228,15 +230,7 @@ impl Planner<'_> {
             ));
             return None;
         };
-        let actions = match actions
-            .split_once('(')
-            .and_then(|(before, rest)| Some((before, rest.rsplit_once(')')?)))
-        {
-            Some((before, (columns, after))) => {
-                format!("{before}({}){after}", on_shadows(self.table, columns))
-            }
-            None => actions.to_owned(),
-        };
+        let actions = actions_on_shadows(self.table, actions);
         let referenced = parent.map_or_else(
             || key.referenced_sql.clone(),
             |it| on_shadows(it, &key.referenced_sql),
@@ -246,6 +240,45 @@ impl Planner<'_> {
             on_shadows(self.table, local)
         ))
     }
+}
+
+/// Returns the SQL name of `dependent` if it is a view of one of the schema `versions`.
+fn view_of_version(dependent: &Dependent, versions: &[Version]) -> Option<String> {
+    let schema = dependent.view_schema.as_ref()?;
+    let view = dependent.view.as_ref()?;
+    let is_version = versions.iter().any(|it| it.version == *schema);
+    is_version.then(|| format!("{}.{}", quote(schema), quote(view)))
+}
+
+fn removal_hint(dependent: &Dependent) -> &'static str {
+    if dependent.publication.is_some() {
+        "temporarily publish the whole table to subscribers that have the new columns, or remove the table from the \
+         publication"
+    } else {
+        "drop it, and recreate it after the version is contracted"
+    }
+}
+
+/// Returns the table that a foreign key references, if one of the referenced columns changes.
+fn changing_referenced_table<'t>(foreign_key: &ConstraintFacts, tables: &'t [Table]) -> Option<&'t Table> {
+    let (schema, name) = foreign_key.target.as_ref()?;
+    let table = tables
+        .iter()
+        .find(|it| it.schema == *schema && it.name == *name)?;
+    let is_changing = table
+        .shadows()
+        .any(|(column, _)| foreign_key.referenced.contains(&column.name));
+    is_changing.then_some(table)
+}
+
+/// Rewrites the column list in a foreign key's actions, such as `ON DELETE SET NULL (a)`.
+fn actions_on_shadows(table: &Table, actions: &str) -> String {
+    if let Some((before, rest)) = actions.split_once('(')
+        && let Some((columns, after)) = rest.rsplit_once(')')
+    {
+        return format!("{before}({}){after}", on_shadows(table, columns));
+    }
+    actions.to_owned()
 }
 
 /// Returns the reason why building the replacement of `index` would disturb applications, if it would.
@@ -265,6 +298,7 @@ pub fn build_error(table: &TableFacts, index: &Index) -> Option<String> {
     ))
 }
 
+/// Replaces each changing column in `sql` with its shadow column.
 fn on_shadows(table: &Table, sql: &str) -> String {
     rename_columns(sql, |name| {
         let (_, shadow) = table.shadows().find(|(column, _)| column.name == name)?;

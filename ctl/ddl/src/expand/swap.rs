@@ -1,5 +1,11 @@
-//! Generates the transactions that replace the old columns with the shadow columns, and give the replacements the names
-//! and properties of the originals.
+//! Generates the transactions with which `pgctl ddl contract` makes a change of column types permanent.
+//!
+//! Until then, each changing column has a *shadow column* of the new type, and each of its indexes and constraints has
+//! a *replacement* (`twin`) on the shadow column. The swap drops the old columns, and gives the shadow columns and the
+//! replacements the names and properties of the originals.
+//!
+//! A `Table` is the plan for one table, and `current` is the server's description of it. A table is `without_view` if
+//! the new application keeps using it directly. `unused_for_s` is how long the old columns must not have been written.
 
 use super::create_version::locks_with_partitions;
 use super::facts::{COLUMN_DIGESTS_SQL, ColumnFacts, Facts, IndexFacts, TableFacts};
@@ -14,23 +20,36 @@ use crate::plan::Step;
 
 /// Returns one step for all tables that foreign keys between changing columns connect, and one for each other table.
 pub fn steps(expansion: &Expansion, tables: &[Table], facts: &Facts, unused_for_s: Option<u64>) -> Vec<Step> {
-    let is_connected = |table: &&Table| {
-        let mut constraints = tables.iter().flat_map(|it| &it.constraints);
-        table.without_view
-            || table.constraints.iter().any(|it| it.changing_parent.is_some())
-            || constraints.any(|it| it.changing_parent == Some(table.sql()))
-    };
-    let affected = tables
+    let (connected, single): (Vec<&Table>, Vec<&Table>) = tables
         .iter()
-        .filter(|it| !it.without_view || it.has_shadows() || !it.constraints.is_empty());
-    let (connected, single): (Vec<&Table>, Vec<&Table>) = affected.partition(is_connected);
-    let groups = std::iter::once(connected.as_slice()).chain(single.chunks(1));
-    groups
-        .filter(|group| !group.is_empty())
-        .map(|group| group_step(expansion, group, facts, unused_for_s))
-        .collect()
+        .filter(|table| is_affected(table))
+        .partition(|table| is_connected(table, tables));
+    let mut steps = Vec::new();
+    if !connected.is_empty() {
+        steps.push(group_step(expansion, &connected, facts, unused_for_s));
+    }
+    for table in single {
+        steps.push(group_step(expansion, &[table], facts, unused_for_s));
+    }
+    steps
 }
 
+fn is_affected(table: &Table) -> bool {
+    !table.without_view || table.has_shadows() || !table.constraints.is_empty()
+}
+
+/// Returns whether `table` must be swapped in one transaction with the other connected `tables`.
+fn is_connected(table: &Table, tables: &[Table]) -> bool {
+    let references_changing_column = table.constraints.iter().any(|it| it.changing_parent.is_some());
+    let name = Some(table.sql());
+    let is_referenced = tables
+        .iter()
+        .flat_map(|it| &it.constraints)
+        .any(|it| it.changing_parent == name);
+    table.without_view || references_changing_column || is_referenced
+}
+
+/// Builds the transaction that locks a group of tables, repeats the checks, and swaps their columns.
 fn group_step(expansion: &Expansion, group: &[&Table], facts: &Facts, unused_for_s: Option<u64>) -> Step {
     let relations = relations_to_lock(expansion, group);
     let mut sql = vec![helpers::lock(expansion, &relations)];

@@ -1,5 +1,6 @@
-//! Finds conversions that depend on the time zone. A plain `ALTER` uses the session's zone, but the triggers use UTC so
-//! that all writers get the same result.
+//! Checks whether a type change in `pgctl ddl expand` depends on the time zone. A plain `ALTER` converts values in the
+//! session's zone. With `expand`, triggers convert them in both directions (`up` to the new type, and `down` to the old
+//! one), and use UTC so that all writers get the same result.
 
 use super::change::ColumnChange;
 use super::facts::ColumnFacts;
@@ -15,9 +16,10 @@ impl TableValidator<'_> {
         if conversions.iter().all(|sql| sql.is_some_and(names_zone)) {
             return;
         }
+        let copies_values = change.up.is_none() && change.down.is_none();
         let name = quote(&column.name);
-        match (has_zone(&column.ty), has_zone(&new_type)) {
-            (Some(old), Some(new)) if old != new => {
+        match (TimeKind::of(&column.ty), TimeKind::of(&new_type)) {
+            (TimeKind::WithZone, TimeKind::WithoutZone) | (TimeKind::WithoutZone, TimeKind::WithZone) => {
                 let new_name = quote(change.rename.as_deref().unwrap_or(&column.name));
                 self.reject(format!(
                     "converting column {name} requires a time zone in both directions; add USING {} and, above the \
@@ -27,8 +29,8 @@ impl TableValidator<'_> {
                     at_zone(&new_name, &new_type)
                 ));
             }
-            (None, None) => {}
-            (Some(_), Some(_)) if conversions == [None, None] => {}
+            (TimeKind::NotTemporal, TimeKind::NotTemporal) => {}
+            (old, new) if old == new && copies_values => {}
             _ => self.notes.push(format!(
                 "{}: column {name} is converted in UTC, not in the session's time zone as by a plain ALTER; use AT TIME \
                  ZONE if the result depends on the zone",
@@ -38,13 +40,23 @@ impl TableValidator<'_> {
     }
 }
 
-/// Returns whether a date or time type has a time zone, or `None` for other types.
-fn has_zone(ty: &str) -> Option<bool> {
-    let ty = ty.strip_prefix("pg_catalog.").unwrap_or(ty);
-    match ty.split([' ', '(', '[']).next()? {
-        "timestamptz" | "timetz" => Some(true),
-        "timestamp" | "time" | "date" => Some(ty.contains("with time zone")),
-        _ => None,
+/// Whether a type is a date or time type, and if so, whether it has a time zone.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TimeKind {
+    WithZone,
+    WithoutZone,
+    NotTemporal,
+}
+
+impl TimeKind {
+    fn of(ty: &str) -> TimeKind {
+        let ty = ty.strip_prefix("pg_catalog.").unwrap_or(ty);
+        match ty.split([' ', '(', '[']).next().unwrap_or_default() {
+            "timestamptz" | "timetz" => TimeKind::WithZone,
+            "timestamp" | "time" | "date" if ty.contains("with time zone") => TimeKind::WithZone,
+            "timestamp" | "time" | "date" => TimeKind::WithoutZone,
+            _ => TimeKind::NotTemporal,
+        }
     }
 }
 

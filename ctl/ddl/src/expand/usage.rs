@@ -28,28 +28,8 @@ pub fn watch(expansion: &Expansion, tables: &[Table], keep: Keep, seconds: u64, 
     if state == State::Expanding || tables.iter().all(|table| table.without_view) {
         return Vec::new();
     }
-    // These become the SQL rows `pair(base, version)`: a table or partition, and the view of the new version.
-    let table_view_pairs: Vec<String> = tables
-        .iter()
-        .filter(|table| !table.without_view)
-        .flat_map(|table| {
-            // A query that names a partition locks only that partition.
-            let names = std::iter::once(table.sql()).chain(table.partitions.iter().cloned());
-            names.map(|name| {
-                format!(
-                    "(pg_catalog.to_regclass({}), {}::pg_catalog.regclass)",
-                    literal(&name),
-                    literal(&expansion.view(table))
-                )
-            })
-        })
-        .collect();
-    // Divide the time evenly among the steps, but make none shorter than the minimum or longer than the total.
-    let step_bytes = WATCH_BLOCK_BYTES + table_view_pairs.concat().len() as u64;
-    let step_seconds = seconds
-        .div_ceil((MAX_WATCH_BYTES / step_bytes).max(1))
-        .max(MIN_WATCH_SECONDS)
-        .min(seconds.max(1));
+    let table_view_pairs = table_view_pairs(expansion, tables);
+    let step_seconds = seconds_per_step(seconds, &table_view_pairs);
     // `condition` selects the locks `l` that show use of the version to be removed. For the old version, that is a lock
     // on a table by a session without a lock on its view. For the new version, it is a lock on the view.
     let (removed_version, condition) = match keep {
@@ -79,6 +59,30 @@ pub fn watch(expansion: &Expansion, tables: &[Table], keep: Keep, seconds: u64, 
     (0..step_count)
         .map(|_| transaction(vec![sql.clone()], Vec::new(), vec![NO_UNDO.to_owned()]))
         .collect()
+}
+
+/// Returns the SQL rows `pair(base, version)`: a table or partition, and the view of the new version.
+fn table_view_pairs(expansion: &Expansion, tables: &[Table]) -> Vec<String> {
+    let mut pairs = Vec::new();
+    for table in tables.iter().filter(|table| !table.without_view) {
+        // A query that names a partition locks only that partition.
+        for name in std::iter::once(table.sql()).chain(table.partitions.iter().cloned()) {
+            pairs.push(format!(
+                "(pg_catalog.to_regclass({}), {}::pg_catalog.regclass)",
+                literal(&name),
+                literal(&expansion.view(table))
+            ));
+        }
+    }
+    pairs
+}
+
+/// Divides the time evenly among the steps that fit, but makes none shorter than the minimum or longer than the total.
+fn seconds_per_step(total_seconds: u64, table_view_pairs: &[String]) -> u64 {
+    let step_bytes = WATCH_BLOCK_BYTES + table_view_pairs.concat().len() as u64;
+    let max_steps = (MAX_WATCH_BYTES / step_bytes).max(1);
+    let even_share = total_seconds.div_ceil(max_steps);
+    even_share.max(MIN_WATCH_SECONDS).min(total_seconds.max(1))
 }
 
 /// Returns PL/pgSQL that sets `found` to the description of another session with a lock that matches `condition`.

@@ -43,7 +43,14 @@ pub fn create_view(expansion: &Expansion, table: &Table) -> Vec<String> {
             ));
         }
     }
-    // Copy the table's privileges to the view. Every grantee also needs access to the version's schema.
+    sql.extend(copy_privileges(expansion, table));
+    sql
+}
+
+/// Copies the table's privileges to the view. Every grantee also needs access to the version's schema.
+fn copy_privileges(expansion: &Expansion, table: &Table) -> Vec<String> {
+    let view = expansion.view(table);
+    let mut sql = Vec::new();
     let mut grantees = BTreeSet::new();
     for grant in &table.grants {
         sql.extend(grant_sql(grant, "", &view));
@@ -70,13 +77,15 @@ pub fn create_view(expansion: &Expansion, table: &Table) -> Vec<String> {
 /// Returns the roles that may use an identity sequence only while the version is open. Inserting into an identity column
 /// needs no privilege on its sequence, but the view's default calls `nextval`, which does.
 pub fn temporary_sequence_users<'a>(table: &'a Table, shadow: &Shadow) -> BTreeSet<&'a str> {
-    let mut roles = inserters(table);
-    roles.retain(|role| {
+    if shadow.identity.is_none() || table.without_view {
+        return BTreeSet::new();
+    }
+    let had_usage = |role: &str| {
         let mut grants = shadow.original.iter().flat_map(|it| &it.sequence_grants);
-        shadow.identity.is_some()
-            && !table.without_view
-            && !grants.any(|it| it.to == *role && it.privilege == "USAGE")
-    });
+        grants.any(|it| it.to == role && it.privilege == "USAGE")
+    };
+    let mut roles = inserters(table);
+    roles.retain(|role| !had_usage(role));
     roles
 }
 

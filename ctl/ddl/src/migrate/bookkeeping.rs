@@ -1,4 +1,8 @@
-//! Generates the statements that keep a version table and the history in step with the files that have run.
+//! Generates the SQL that records which migration files have run.
+//!
+//! There are two records. The *version table* belongs to the directory's migration tool, and is written as that tool
+//! would write it. The *history* is pgctl's own `pgctl.migrations`. A `Series` is a directory's migrations together
+//! with both records. A migration is *dirty* from its first step to its last, unless it runs as one transaction.
 
 use super::series::number;
 use super::{Entry, Error, File, History, Migration, Series, Tool, VersionTable};

@@ -1,4 +1,7 @@
-//! The contents of `pgctl.migrations`, and the statements that change them.
+//! The *history*: `pgctl.migrations`, pgctl's own record of the migration files that have run in a database. This
+//! module parses it, and generates the statements that change it.
+//!
+//! A *series* is the set of entries that belong to one migration tool's version table, or to none.
 
 use super::Error;
 use pg_quote::literal;
@@ -49,8 +52,7 @@ impl Entry {
     /// Returns whether the file has changed the same schema as those of `series`.
     #[must_use]
     pub fn is_in_schema_of(&self, series: &str) -> bool {
-        let [own, other] = [&self.series, series].map(|name| name.split_once(IN_SCHEMA).map(|it| it.1));
-        own == other
+        schema_of(&self.series) == schema_of(series)
     }
 
     /// Returns the statement that adds or replaces the entries.
@@ -64,6 +66,12 @@ impl Entry {
     pub fn remove_sql(&self) -> String {
         change_sql(&json!([{ "series": self.series, "version": self.version }]))
     }
+}
+
+/// Returns the schema in a name that [`History::series_name`] has built.
+fn schema_of(series: &str) -> Option<&str> {
+    let (_name, schema) = series.split_once(IN_SCHEMA)?;
+    Some(schema)
 }
 
 fn change_sql(changes: &Value) -> String {

@@ -1,4 +1,5 @@
-//! Reads the rows of each tool's version table.
+//! Reads a *version table*: the table in which a migration tool, such as Flyway or goose, records the files that it has
+//! applied. Each tool has its own columns. A version is *dirty* if its file was started but not completed.
 
 use super::layout::flyway::Version;
 use super::{Error, Tool};
@@ -52,58 +53,92 @@ impl VersionTable {
         let mut rows = BTreeMap::new();
         for value in &values {
             match parse_row(tool, value).ok_or_else(wrong_table)? {
-                (version, Some(row)) => rows.insert(version, row),
-                (version, None) => rows.remove(&version),
+                RowEffect::Record(version, row) => rows.insert(version, row),
+                RowEffect::Remove(version) => rows.remove(&version),
             };
         }
-        let is_valid =
-            self.columns.is_empty() || tool.owns(self) && (tool != Tool::GolangMigrate || rows.len() <= 1);
-        is_valid.then_some(rows).ok_or_else(wrong_table)
+        let exists = !self.columns.is_empty();
+        // golang-migrate stores only its highest version.
+        let has_extra_rows = tool == Tool::GolangMigrate && rows.len() > 1;
+        if exists && (!tool.owns(self) || has_extra_rows) {
+            return Err(wrong_table());
+        }
+        Ok(rows)
     }
 }
 
-/// Returns the version, without a row if it was reverted. A row that stands for no migration has an empty version.
-fn parse_row(tool: Tool, value: &Value) -> Option<(String, Option<Row>)> {
-    let text = |column: &str| value[column].as_str().map(str::to_owned);
-    let number = |column: &str| value[column].as_i64().map(|it| it.to_string());
-    let row = |is_dirty, checksum| {
-        Some(Row {
-            is_dirty,
-            checksum,
-            is_baseline: false,
-        })
-    };
+/// What one row of the table states about a version.
+enum RowEffect {
+    /// The version is applied or dirty.
+    Record(String, Row),
+    /// The version was reverted, or the row stands for no migration.
+    Remove(String),
+}
+
+/// Returns `None` if the row lacks the columns of `tool`.
+fn parse_row(tool: Tool, value: &Value) -> Option<RowEffect> {
+    let applied = |version: String| RowEffect::Record(version, Row::default());
     Some(match tool {
-        Tool::GolangMigrate => (number("version")?, row(value["dirty"].as_bool()?, None)),
+        Tool::GolangMigrate => {
+            let row = Row {
+                is_dirty: value["dirty"].as_bool()?,
+                ..Row::default()
+            };
+            RowEffect::Record(number(value, "version")?, row)
+        }
         // goose creates its table with version 0.
         Tool::Goose if value["version_id"] == 0 || !value["is_applied"].as_bool()? => {
-            (number("version_id")?, None)
+            RowEffect::Remove(number(value, "version_id")?)
         }
-        Tool::Goose => (number("version_id")?, row(false, None)),
-        Tool::Sqlx => (
-            number("version")?,
-            row(!value["success"].as_bool()?, Some(text("checksum")?)),
-        ),
-        Tool::Dbmate | Tool::Diesel => (text("version")?, row(false, None)),
-        Tool::Prisma if !value["rolled_back_at"].is_null() => (String::new(), None),
-        // Prisma's own comparison tolerates other line endings, and Drizzle has none.
-        Tool::Prisma => (text("migration_name")?, row(value["finished_at"].is_null(), None)),
-        Tool::Drizzle => (number("created_at")?, row(false, None)),
-        Tool::Flyway => {
-            let version = match text("version") {
-                Some(version) => Version::parse(&version)?.to_string(),
-                None => text("script")?,
-            };
-            let kind = text("type").unwrap_or_default();
-            let is_baseline = kind.ends_with("BASELINE");
-            let is_applied = !["SCHEMA", "DELETE"].contains(&kind.as_str()) && !kind.starts_with("UNDO");
+        Tool::Goose => applied(number(value, "version_id")?),
+        Tool::Sqlx => {
             let row = Row {
                 is_dirty: !value["success"].as_bool()?,
-                checksum: number("checksum").filter(|_| kind == "SQL"),
-                is_baseline,
+                checksum: Some(text(value, "checksum")?),
+                is_baseline: false,
             };
-            (version, is_applied.then_some(row))
+            RowEffect::Record(number(value, "version")?, row)
         }
+        Tool::Dbmate | Tool::Diesel => applied(text(value, "version")?),
+        // An attempt that was rolled back affects no version.
+        Tool::Prisma if !value["rolled_back_at"].is_null() => RowEffect::Remove(String::new()),
+        // The checksum is omitted, because Prisma's own comparison tolerates other line endings, and Drizzle has none.
+        Tool::Prisma => {
+            let row = Row {
+                is_dirty: value["finished_at"].is_null(),
+                ..Row::default()
+            };
+            RowEffect::Record(text(value, "migration_name")?, row)
+        }
+        Tool::Drizzle => applied(number(value, "created_at")?),
+        Tool::Flyway => parse_flyway_row(value)?,
         Tool::None => return None,
     })
+}
+
+fn parse_flyway_row(value: &Value) -> Option<RowEffect> {
+    let version = match text(value, "version") {
+        Some(version) => Version::parse(&version)?.to_string(),
+        None => text(value, "script")?,
+    };
+    let is_dirty = !value["success"].as_bool()?;
+    let kind = text(value, "type").unwrap_or_default();
+    if kind == "SCHEMA" || kind == "DELETE" || kind.starts_with("UNDO") {
+        return Some(RowEffect::Remove(version));
+    }
+    let row = Row {
+        is_dirty,
+        checksum: number(value, "checksum").filter(|_| kind == "SQL"),
+        is_baseline: kind.ends_with("BASELINE"),
+    };
+    Some(RowEffect::Record(version, row))
+}
+
+fn text(row: &Value, column: &str) -> Option<String> {
+    row[column].as_str().map(str::to_owned)
+}
+
+/// Returns the value of an integer column as text.
+fn number(row: &Value, column: &str) -> Option<String> {
+    row[column].as_i64().map(|number| number.to_string())
 }

@@ -1,4 +1,8 @@
-//! Compares the files of a directory with a database's version table and history.
+//! Determines the state of each file in a migration directory, such as applied, pending or edited.
+//!
+//! A database has two records of them. The *version table* (`rows`) belongs to the migration tool. The *history*
+//! (`entries`) is pgctl's own `pgctl.migrations`, which adds checksums and unfinished files. A *series* is the part of
+//! the history that belongs to one version table, or to none.
 
 use super::layout::flyway::Version;
 use super::layout::{Directory, Objection};
@@ -77,6 +81,7 @@ pub(super) fn number(version: &str) -> Option<i64> {
     version.parse().ok()
 }
 
+/// Returns whether the user's `word` is the migration's version, file name, directory name or number.
 fn is_named_by(Migration { version, file, .. }: &Migration, word: &str) -> bool {
     let directory = file.name.split('/').next().unwrap_or_default();
     let digits = file
@@ -341,6 +346,7 @@ impl Series {
         }
     }
 
+    /// Returns whether a pending file has already run: see [`State::Repeated`].
     fn has_run_before(&self, Migration { version, file, .. }: &Migration, absent: &[Status]) -> bool {
         // If the table exists without the version, the tool has reverted the file.
         if self.entry(version).is_some() {

@@ -32,58 +32,101 @@ impl Cursor<'_, '_> {
 
     /// Parses one subcommand. Longer keyword sequences are tried before their prefixes.
     fn table_action(&mut self) -> Option<TableAction> {
-        Some(if self.eat("add") {
-            self.add()?
+        if self.eat("add") {
+            self.add()
         } else if self.eat("alter constraint") {
-            let name = self.ident()?;
-            let mut enforced = None;
-            while !self.done() {
-                if self.eat("not enforced") {
-                    enforced = Some(false);
-                } else if self.eat("enforced") {
-                    enforced = Some(true);
-                } else {
-                    self.next();
-                }
-            }
-            TableAction::AlterConstraint { name, enforced }
+            self.alter_constraint_action()
         } else if self.eat("alter") {
             self.eat("column");
             let column = self.ident()?;
-            self.column_action(column)?
-        } else if self.eat("drop constraint") {
+            self.column_action(column)
+        } else if self.eat("drop") {
+            self.drop_action()
+        } else if self.eat("validate constraint") {
+            self.ident().map(TableAction::ValidateConstraint)
+        } else if self.eat("rename") {
+            self.rename_action()
+        } else if self.eat("set without cluster") {
+            Some(TableAction::ClusterOn)
+        } else if self.eat("set") {
+            self.set_action()
+        } else if self.eat_any(&["enable", "disable"]) {
+            Some(self.enable_action())
+        } else {
+            self.other_table_action()
+        }
+    }
+
+    /// Parses the text after `ALTER CONSTRAINT`.
+    fn alter_constraint_action(&mut self) -> Option<TableAction> {
+        let name = self.ident()?;
+        let mut enforced = None;
+        while !self.done() {
+            if self.eat("not enforced") {
+                enforced = Some(false);
+            } else if self.eat("enforced") {
+                enforced = Some(true);
+            } else {
+                self.next();
+            }
+        }
+        Some(TableAction::AlterConstraint { name, enforced })
+    }
+
+    /// Parses the text after `DROP`, which names a constraint or a column.
+    fn drop_action(&mut self) -> Option<TableAction> {
+        if self.eat("constraint") {
             self.eat("if exists");
-            TableAction::DropConstraint {
+            return Some(TableAction::DropConstraint {
                 name: self.ident()?,
                 cascade: self.eat("cascade"),
-            }
-        } else if self.eat("drop") {
-            self.eat("column");
-            self.eat("if exists");
-            TableAction::DropColumn {
-                column: self.ident()?,
-                cascade: self.eat("cascade"),
-            }
-        } else if self.eat("validate constraint") {
-            TableAction::ValidateConstraint(self.ident()?)
-        } else if self.eat("rename constraint") {
+            });
+        }
+        self.eat("column");
+        self.eat("if exists");
+        Some(TableAction::DropColumn {
+            column: self.ident()?,
+            cascade: self.eat("cascade"),
+        })
+    }
+
+    /// Parses the text after `RENAME`, which renames a constraint, the table or a column.
+    fn rename_action(&mut self) -> Option<TableAction> {
+        if self.eat("constraint") {
             let from = self.ident()?;
             self.eat("to");
-            TableAction::RenameConstraint {
+            return Some(TableAction::RenameConstraint {
                 from,
                 to: self.ident()?,
-            }
-        } else if self.eat("rename to") {
-            TableAction::Rename(self.ident()?)
-        } else if self.eat("rename") {
-            self.eat("column");
-            let from = self.ident()?;
-            self.eat("to");
-            TableAction::RenameColumn {
-                from,
-                to: self.ident()?,
-            }
-        } else if self.eat("attach partition") {
+            });
+        }
+        if self.eat("to") {
+            return self.ident().map(TableAction::Rename);
+        }
+        self.eat("column");
+        let from = self.ident()?;
+        self.eat("to");
+        Some(TableAction::RenameColumn {
+            from,
+            to: self.ident()?,
+        })
+    }
+
+    /// Parses the text after `ENABLE` or `DISABLE`.
+    fn enable_action(&mut self) -> TableAction {
+        self.eat_any(&["replica", "always"]);
+        if self.eat("trigger") {
+            TableAction::Trigger
+        } else if self.eat("rule") {
+            TableAction::Rule
+        } else {
+            TableAction::RowSecurity
+        }
+    }
+
+    /// Parses the subcommands for partitions, inheritance and the remaining properties of the table.
+    fn other_table_action(&mut self) -> Option<TableAction> {
+        Some(if self.eat("attach partition") {
             let child = self.name()?;
             TableAction::AttachPartition {
                 child,
@@ -97,7 +140,7 @@ impl Cursor<'_, '_> {
             }
         } else if self.eat("replica identity") {
             TableAction::ReplicaIdentity(self.text(self.rest()))
-        } else if self.eat_any(&["cluster on", "set without cluster"]) {
+        } else if self.eat("cluster on") {
             TableAction::ClusterOn
         } else if self.eat("owner to") {
             TableAction::Owner
@@ -111,20 +154,9 @@ impl Cursor<'_, '_> {
                 parent: self.name()?,
                 add: false,
             }
-        } else if self.eat("set") {
-            self.set_action()?
         } else if self.eat("reset") {
             let inner = self.parens();
             TableAction::SetOptions(self.subcursor(inner).option_names())
-        } else if self.eat_any(&["enable", "disable"]) {
-            self.eat_any(&["replica", "always"]);
-            if self.eat("trigger") {
-                TableAction::Trigger
-            } else if self.eat("rule") {
-                TableAction::Rule
-            } else {
-                TableAction::RowSecurity
-            }
         } else if self.eat_any(&["force", "no force"]) {
             TableAction::RowSecurity
         } else {

@@ -35,22 +35,7 @@ pub fn tokens(sql: &str) -> Result<Vec<SqlToken<'_>>, ParseError> {
     if sql.starts_with('\u{feff}') {
         return Err(parse_error(sql, 0, "syntax error"));
     }
-    let mut parse = SourceFile::parse(sql);
-    let is_newer_syntax = || {
-        stand_in(sql, &tokens_of(sql, &parse)).is_some_and(|sql| SourceFile::parse(&sql).errors().is_empty())
-    };
-    if !parse.errors().is_empty() && !is_newer_syntax() {
-        match reparse_keywords_as_names(sql) {
-            Some(reparsed) => parse = reparsed,
-            None => {
-                let errors = parse.errors();
-                let (at, message) = errors.first().map_or((0, ""), |error| {
-                    (usize::from(error.range().start()), error.message())
-                });
-                return Err(parse_error(sql, at.min(sql.len()), message));
-            }
-        }
-    }
+    let parse = parse_leniently(sql)?;
     let tokens = tokens_of(sql, &parse);
     if tokens.iter().all(|word| word.kind == SqlTokenKind::Symbol) {
         return Err(ParseError {
@@ -59,6 +44,27 @@ pub fn tokens(sql: &str) -> Result<Vec<SqlToken<'_>>, ParseError> {
         });
     }
     Ok(tokens)
+}
+
+/// Parses `sql`, and also accepts the valid statements that the parser wrongly rejects.
+fn parse_leniently(sql: &str) -> Result<squawk_syntax::Parse<SourceFile>, ParseError> {
+    let parse = SourceFile::parse(sql);
+    if parse.errors().is_empty() || is_newer_syntax(sql, &parse) {
+        return Ok(parse);
+    }
+    if let Some(reparsed) = reparse_keywords_as_names(sql) {
+        return Ok(reparsed);
+    }
+    let errors = parse.errors();
+    let (at, message) = errors.first().map_or((0, ""), |error| {
+        (usize::from(error.range().start()), error.message())
+    });
+    Err(parse_error(sql, at.min(sql.len()), message))
+}
+
+/// Returns whether `sql` is a valid statement of a kind that the parser does not know yet.
+fn is_newer_syntax(sql: &str, parse: &squawk_syntax::Parse<SourceFile>) -> bool {
+    stand_in(sql, &tokens_of(sql, parse)).is_some_and(|older| SourceFile::parse(&older).errors().is_empty())
 }
 
 /// Returns the tokens without white space and comments. The tree has all of them even after an error.
@@ -108,34 +114,39 @@ fn reparse_keywords_as_names(sql: &str) -> Option<squawk_syntax::Parse<SourceFil
     let mut patched = sql.to_owned();
     for _ in 0..MAX_KEYWORD_RETRIES {
         let parse = SourceFile::parse(&patched);
-        let errors = parse.errors();
-        let Some(error) = errors.first() else {
+        let Some(error_offset) = first_error_offset(&parse) else {
             return Some(parse);
         };
-        let error_offset = usize::from(error.range().start()).min(patched.len());
-        // Try the word at the error and the word before it, replacing each with a run of `x`. Skip reserved words,
-        // which the server does not accept as names either, and words that were already replaced.
-        let previous_word_end = patched.get(..error_offset)?.trim_end().len();
-        let improved = [
-            word_at(&patched, error_offset),
-            word_at(&patched, previous_word_end.checked_sub(1)?),
-        ]
-        .into_iter()
-        .flatten()
-        .filter(|(from, to)| {
-            let word = patched[*from..*to].to_ascii_lowercase();
-            !is_reserved(&word) && word.bytes().any(|byte| byte != b'x')
-        })
-        .map(|(from, to)| format!("{}{}{}", &patched[..from], "x".repeat(to - from), &patched[to..]))
-        // Accept the substitution that removes the error or moves it forward.
-        .find(|sql| {
-            let parse = SourceFile::parse(sql);
-            parse
-                .errors()
-                .first()
-                .is_none_or(|next| next.range().start() > error.range().start())
-        })?;
-        patched = improved;
+        patched = mask_keyword_near(&patched, error_offset)?;
+    }
+    None
+}
+
+fn first_error_offset(parse: &squawk_syntax::Parse<SourceFile>) -> Option<usize> {
+    let errors = parse.errors();
+    errors.first().map(|error| usize::from(error.range().start()))
+}
+
+/// Replaces the word at an error, or else the word before it, with a run of `x`. Returns the first result that removes
+/// the error or moves it forward.
+fn mask_keyword_near(sql: &str, error_offset: usize) -> Option<String> {
+    let at = error_offset.min(sql.len());
+    let end_of_previous_word = sql.get(..at)?.trim_end().len();
+    let candidates = [
+        word_at(sql, at),
+        word_at(sql, end_of_previous_word.checked_sub(1)?),
+    ];
+    for (from, to) in candidates.into_iter().flatten() {
+        let word = sql[from..to].to_ascii_lowercase();
+        let is_already_masked = word.bytes().all(|byte| byte == b'x');
+        // The server does not accept a reserved word as a name either.
+        if is_reserved(&word) || is_already_masked {
+            continue;
+        }
+        let masked = format!("{}{}{}", &sql[..from], "x".repeat(to - from), &sql[to..]);
+        if first_error_offset(&SourceFile::parse(&masked)).is_none_or(|next| next > error_offset) {
+            return Some(masked);
+        }
     }
     None
 }

@@ -12,7 +12,7 @@ use crate::batches::{self, Unbatchable};
 use crate::catalog::{Catalog, Kind};
 use crate::lint::AnalyzedStatement;
 use crate::model::{
-    ConstraintKind, DroppedKind, Name, ReindexTarget, Statement, StatementKind, TableAction, quote,
+    ConstraintKind, DroppedKind, Name, ReindexTarget, Statement, StatementKind, TableAction, TablePart, quote,
 };
 use crate::parse::index_parts;
 
@@ -76,7 +76,11 @@ pub fn batches(statement: &Statement, catalog: &Catalog) -> Result<Option<Class>
     let table = catalog.resolve(table);
     let parts = match batches::split_update(&statement.sql, &table, catalog) {
         Ok(parts) => parts,
-        Err(Unbatchable::Conversion(column)) => return can_batch(&table, &[column], catalog).map(|_| None),
+        Err(Unbatchable::Conversion(column)) => {
+            // The update runs as one statement, but a large table with an unsuitable key is still an error.
+            can_batch(&table, &[column], catalog)?;
+            return Ok(None);
+        }
         Err(_) => return Ok(None),
     };
     Ok(
@@ -133,82 +137,80 @@ fn classify_non_transactional(
     sql: &str,
     catalog: &Catalog,
 ) -> Result<Option<(Class, String)>, Unsupported> {
-    Ok(match statement_kind {
+    let class = match statement_kind {
         StatementKind::CreateIndex {
             concurrently: true, ..
-        } => Some(create_index(statement_kind, sql, catalog)?),
+        } => {
+            return create_index(statement_kind, sql, catalog).map(Some);
+        }
         StatementKind::Drop {
             kind: DroppedKind::Index,
             names,
             concurrently: true,
             if_exists,
             ..
-        } => match names.as_slice() {
-            [index] => Some((
-                Class::DropIndex {
-                    index: index.to_string(),
-                    if_exists: *if_exists,
-                },
-                sql.to_owned(),
-            )),
-            _ => {
+        } => {
+            let [index] = names.as_slice() else {
                 return Err(Unsupported::DropsSeveralIndexes);
-            }
-        },
+            };
+            Some(Class::DropIndex {
+                index: index.to_string(),
+                if_exists: *if_exists,
+            })
+        }
         StatementKind::Reindex {
             target,
-            name: Some(name),
-            concurrently: true,
-        } => match target {
-            ReindexTarget::Index | ReindexTarget::Table => Some((
-                Class::Reindex {
-                    relation: name.to_string(),
-                },
-                sql.to_owned(),
-            )),
-            ReindexTarget::Schema | ReindexTarget::Database => {
-                return Err(Unsupported::ReindexesSeveralTablesConcurrently);
-            }
-        },
-        StatementKind::Reindex {
-            target: ReindexTarget::Schema | ReindexTarget::Database,
-            ..
+            name,
+            concurrently,
         } => {
-            return Err(Unsupported::ReindexesSeveralTables);
+            let concurrent_target = name.as_ref().filter(|_| *concurrently);
+            reindex_class(*target, concurrent_target)?
         }
-        StatementKind::AlterTable { table, parts, .. } => parts.iter().find_map(|part| match &part.action {
-            TableAction::DetachPartition {
-                child,
-                concurrently: true,
-                ..
-            } => Some((
-                Class::Detach {
-                    parent: table.to_string(),
-                    child: child.to_string(),
-                },
-                sql.to_owned(),
-            )),
-            _ => None,
-        }),
-        StatementKind::Vacuum { .. } => Some((Class::NonTransactional, sql.to_owned())),
+        StatementKind::AlterTable { table, parts, .. } => concurrent_detach_class(table, parts),
+        StatementKind::Vacuum { .. } => Some(Class::NonTransactional),
         // `Repack` covers CLUSTER, VACUUM FULL and REPACK. An empty list means all tables.
         StatementKind::Repack {
             command,
             tables,
             concurrently,
         } => match tables.as_slice() {
-            [] => {
-                return Err(Unsupported::RewritesAllTables);
-            }
-            [_] if *concurrently || *command == "VACUUM FULL" => {
-                Some((Class::NonTransactional, sql.to_owned()))
-            }
+            [] => return Err(Unsupported::RewritesAllTables),
+            [_] if *concurrently || *command == "VACUUM FULL" => Some(Class::NonTransactional),
             // CLUSTER or a plain REPACK of one table can run in a transaction.
             [_] => None,
-            _ => {
-                return Err(Unsupported::RewritesSeveralTables);
-            }
+            _ => return Err(Unsupported::RewritesSeveralTables),
         },
+        _ => None,
+    };
+    Ok(class.map(|class| (class, sql.to_owned())))
+}
+
+/// Classifies `REINDEX`. `concurrent_target` is the object that it names, if it has `CONCURRENTLY`.
+fn reindex_class(
+    target: ReindexTarget,
+    concurrent_target: Option<&Name>,
+) -> Result<Option<Class>, Unsupported> {
+    match target {
+        ReindexTarget::Index | ReindexTarget::Table => Ok(concurrent_target.map(|name| Class::Reindex {
+            relation: name.to_string(),
+        })),
+        ReindexTarget::Schema | ReindexTarget::Database => Err(match concurrent_target {
+            Some(_) => Unsupported::ReindexesSeveralTablesConcurrently,
+            None => Unsupported::ReindexesSeveralTables,
+        }),
+    }
+}
+
+fn concurrent_detach_class(table: &Name, parts: &[TablePart]) -> Option<Class> {
+    parts.iter().find_map(|part| match &part.action {
+        TableAction::DetachPartition {
+            child,
+            concurrently: true,
+            ..
+        } => Some(Class::Detach {
+            parent: table.to_string(),
+            child: child.to_string(),
+        }),
         _ => None,
     })
 }

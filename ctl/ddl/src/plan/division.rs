@@ -1,4 +1,14 @@
-//! Decides which statements of a transaction run in their online form. See `separable` for the rules.
+//! Divides a script's transaction into the steps of a rollout (a schema change that runs one step at a time).
+//!
+//! A statement's *online form* is an equivalent that blocks less, such as `CREATE INDEX CONCURRENTLY`. It commits
+//! separately, so it is used only where that cannot change the result. By the rules in `separable`, a transaction has
+//! three parts, each of which may be empty:
+//!
+//! 1. The *leading* statements may commit before the rest.
+//! 2. The *undivided* statements run as written, in one transaction.
+//! 3. The *trailing* statements may commit after the rest.
+//!
+//! The option `as_written` forbids rewriting statements and running updates in batches.
 
 use super::online::{self, OnlineForm};
 use super::transactions::{Rejection, Scope, Source, Transaction};
@@ -35,6 +45,7 @@ pub fn divide(
         return Ok(placements);
     }
     let may_batch = !as_written && transaction.scope == Scope::Implicit;
+    // The leading statements are those before `undivided_start`, and the trailing ones start at `undivided_end`.
     let (mut undivided_start, mut undivided_end) = (0, 0);
     let mut leading_locks = BTreeMap::new();
     session.start_step(false);
@@ -144,6 +155,7 @@ fn keep_together(
     }
 }
 
+/// Explains that `update` is not batched because it could overwrite a default that `earlier` sets.
 fn overwritten_default_note(earlier: &Statement, update: &Statement) -> Option<String> {
     let column = separable::overwritten_default(earlier, update)?;
     Some(format!(
@@ -166,6 +178,7 @@ fn unbatched_note(statement: &Statement, catalog: &Catalog) -> Option<String> {
     Some(format!("line {} is not batched: {reason}", statement.line))
 }
 
+/// Returns an online form that consists of other statements than the original.
 fn rewritten(analyzed: &AnalyzedStatement, catalog: &Catalog) -> Option<OnlineForm> {
     online::fixed(analyzed)
         .or_else(|| online::partitioned_index(analyzed, catalog))

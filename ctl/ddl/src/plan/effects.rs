@@ -1,4 +1,8 @@
-//! Determines what a statement needs from its transaction, and what it leaves in its session.
+//! Determines what a statement needs from its transaction, and what it leaves in its session, such as a temporary
+//! table. The planner runs each step in a new session, so it uses this to decide where a script may be cut into steps.
+//!
+//! Much of this is a conservative search for words in the statement's text. A statement is *opaque* if its text does
+//! not show its effects, as with `DO`.
 
 use crate::catalog::Catalog;
 use crate::catalog::functions::function_kind;
@@ -6,7 +10,8 @@ pub(super) use crate::lint::is_non_transactional;
 use crate::model::{DroppedKind, Name, Statement, StatementKind, TableAction};
 use crate::parse::update_parts;
 
-/// The words of a statement in lowercase, including those in strings and function bodies.
+/// The words of a statement in lowercase, including those in strings and function bodies. Each word is surrounded by
+/// single spaces, so a search for a substring finds only whole words.
 pub struct Words(String);
 
 impl Words {

@@ -1,4 +1,7 @@
-//! Finds the online form of a statement: steps with the same result that do not block other sessions for long.
+//! Finds the *online form* of a statement: steps with the same result that do not block other sessions for long. For
+//! example, a validated constraint is added as `NOT VALID` and then validated in a second step.
+//!
+//! Most forms come from the SQL that the DDL linter suggests. A statement's `verdict` is the linter's analysis of it.
 
 use super::effects::{self, Words};
 use super::transactions::Source;
@@ -6,8 +9,15 @@ use super::unsupported::Unsupported;
 use super::{Class, classify, undo};
 use crate::catalog::Catalog;
 use crate::lint::AnalyzedStatement;
-use crate::model::{ConstraintKind, Name, Statement, StatementKind, TableAction, TypeAction, quote};
+use crate::model::{Column, ConstraintKind, Name, Statement, StatementKind, TableAction, TypeAction, quote};
 use crate::parse::script;
+
+// The lint rules whose suggestions this module reads (see `docs/ddl-rules.md`).
+const RULE_VOLATILE_DEFAULT: &str = "H03";
+const RULE_BLOCKING_INDEX_BUILD: &str = "H45";
+const RULE_CONCURRENTLY_ON_PARTITIONED: &str = "H47";
+const RULE_DETACH_PARTITION: &str = "H58";
+const RULE_REFRESH_VIEW: &str = "H67";
 
 /// A condition that fails on an agent that is too old to suppress triggers.
 const TRIGGERS_ARE_SUPPRESSED: &str = "(CASE pg_catalog.current_setting('session_replication_role') \
@@ -107,7 +117,9 @@ pub fn fixed(analyzed: &AnalyzedStatement) -> Option<OnlineForm> {
         .filter(|_| !analyzed.verdict.findings.is_empty())?;
     // A concurrent detach leaves a CHECK constraint that the plain statement does not create, and a concurrent refresh
     // fails on a view that is not populated.
-    if suggestion(analyzed, "H58").is_some() || suggestion(analyzed, "H67").is_some() {
+    if suggestion(analyzed, RULE_DETACH_PARTITION).is_some()
+        || suggestion(analyzed, RULE_REFRESH_VIEW).is_some()
+    {
         return None;
     }
     let parts = parts(&fix.join("\n"), Purpose::General);
@@ -160,7 +172,8 @@ pub fn partitioned_index(analyzed: &AnalyzedStatement, catalog: &Catalog) -> Opt
         return None;
     };
     let table = catalog.resolve(table);
-    let recipe = suggestion(analyzed, "H45").or_else(|| suggestion(analyzed, "H47"))?;
+    let recipe = suggestion(analyzed, RULE_BLOCKING_INDEX_BUILD)
+        .or_else(|| suggestion(analyzed, RULE_CONCURRENTLY_ON_PARTITIONED))?;
     // The server would attach an existing index, and leave the new one as a duplicate.
     let may_have_index = |partition: &Name| {
         catalog.indexes_of(partition).any(|(_, other)| {
@@ -209,20 +222,11 @@ pub fn volatile_default(analyzed: &AnalyzedStatement, catalog: &Catalog) -> Opti
         return None;
     };
     let table = catalog.resolve(table);
-    let is_expressible = column.constraints.iter().all(|constraint| match constraint.kind {
-        ConstraintKind::NotNull { .. } => constraint.name.is_none(),
-        ConstraintKind::Check(_) | ConstraintKind::Unique { .. } => true,
-        _ => false,
-    });
-    if !is_expressible
-        || Words::of(&analyzed.statement).has_any(&["storage", "compression", "enforced", "inherit"])
-        || catalog.column(&table, &column.name).is_some()
-        || catalog.domain_of(&column.ty).is_some()
-        || reacts_to_updates(&table, catalog)
-    {
+    if !has_only_supported_clauses(column, &analyzed.statement) || !can_backfill(column, &table, catalog) {
         return None;
     }
-    let mut recipe = parts(suggestion(analyzed, "H03")?, Purpose::General).into_iter();
+    // The suggestion starts by adding the column, setting its default and filling it. The first two are merged here.
+    let mut recipe = parts(suggestion(analyzed, RULE_VOLATILE_DEFAULT)?, Purpose::General).into_iter();
     let (add, _set_default, fill) = (recipe.next()?, recipe.next()?, recipe.next()?.statement);
     let default = &column.default.as_ref()?.sql;
     let add = format!(
@@ -240,6 +244,24 @@ pub fn volatile_default(analyzed: &AnalyzedStatement, catalog: &Catalog) -> Opti
     })
 }
 
+/// Returns whether the linter's suggestion preserves everything in the column's definition.
+fn has_only_supported_clauses(column: &Column, statement: &Statement) -> bool {
+    let has_supported_constraints = column.constraints.iter().all(|constraint| match constraint.kind {
+        ConstraintKind::NotNull { .. } => constraint.name.is_none(),
+        ConstraintKind::Check(_) | ConstraintKind::Unique { .. } => true,
+        _ => false,
+    });
+    has_supported_constraints
+        && !Words::of(statement).has_any(&["storage", "compression", "enforced", "inherit"])
+}
+
+/// Returns whether filling the column with an update has the same result as a table rewrite.
+fn can_backfill(column: &Column, table: &Name, catalog: &Catalog) -> bool {
+    let already_exists = catalog.column(table, &column.name).is_some();
+    let is_domain = catalog.domain_of(&column.ty).is_some();
+    !already_exists && !is_domain && !reacts_to_updates(table, catalog)
+}
+
 /// Runs `update` in batches, and then again for the rows whose key has changed meanwhile. Like a table rewrite, it fires
 /// no trigger. Only batches can suppress them.
 fn fill_column(update: &Statement, table: &Name, catalog: &Catalog) -> Option<[Part; 2]> {
@@ -253,13 +275,14 @@ fn fill_column(update: &Statement, table: &Name, catalog: &Catalog) -> Option<[P
     if suppress_triggers && let Class::Backfill { filter, .. } = &mut class {
         *filter = format!("{filter} AND {TRIGGERS_ARE_SUPPRESSED}");
     }
-    Some(
-        [Some(class.clone()), suppress_triggers.then_some(class)].map(|batches| Part {
-            statement: update.clone(),
-            batches,
-            purpose: Purpose::FillColumn { suppress_triggers },
-        }),
-    )
+    let part = |batches: Option<Class>| Part {
+        statement: update.clone(),
+        batches,
+        purpose: Purpose::FillColumn { suppress_triggers },
+    };
+    let first_pass = part(Some(class.clone()));
+    let second_pass = part(suppress_triggers.then_some(class));
+    Some([first_pass, second_pass])
 }
 
 /// Returns whether a backfill would run a trigger, rule, policy or unvalidated check that a table rewrite does not run.

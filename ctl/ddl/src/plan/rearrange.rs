@@ -1,5 +1,11 @@
-//! Rearranges two common transactions that would scan a table under an exclusive lock, so that `division` finds their
-//! online form. A write between the new steps has the result that it would have had before or after the original.
+//! Rearranges two common transactions that would scan a table under an exclusive lock:
+//!
+//! * `replace_constraints` handles one that drops a CHECK constraint or foreign key and adds a new one.
+//! * `fill_before_not_null` handles Django's sequence for making a column `NOT NULL` with a default.
+//!
+//! The `division` module can then give their statements an *online form*, an equivalent in several steps that blocks
+//! less. A write between the new steps has the result that it would have had before or after the original. A `Source`
+//! is a statement of the script with its comments.
 
 use super::effects::Words;
 use super::separable::{is_inert, updates_only_nulls};
@@ -42,6 +48,7 @@ fn alter(original: &Source, table: &Name, action: &str) -> Option<Source> {
     })
 }
 
+/// Returns whether an old and a new constraint of this kind can exist together.
 fn can_coexist(kind: &ConstraintKind) -> bool {
     matches!(kind, ConstraintKind::Check(_) | ConstraintKind::ForeignKey { .. })
 }
@@ -182,12 +189,15 @@ pub fn fill_before_not_null(transaction: &Transaction, catalog: &Catalog) -> Opt
         ]);
         rest = later;
     }
+    // The remaining statements join the last transaction, provided that they do not depend on any rows.
+    if !rest.iter().all(|it| is_inert(&it.statement.kind)) {
+        return None;
+    }
     divided.last_mut()?.sources.extend_from_slice(rest);
-    rest.iter()
-        .all(|it| is_inert(&it.statement.kind))
-        .then_some(divided)
+    Some(divided)
 }
 
+/// Returns whether the four statements concern the same column of a large, existing table.
 fn fills_with_default(
     [set_default, update, set_not_null, drop_default]: [&Source; 4],
     catalog: &Catalog,

@@ -1,12 +1,15 @@
-//! The list of statements that may commit separately from the rest of their transaction.
+//! Decides which statements may commit separately from the rest of their transaction. Only those can be replaced with a
+//! form that blocks less, such as `CREATE INDEX CONCURRENTLY`. A statement that is not listed here is not separable.
 //!
 //! A transaction is divided into three parts, each of which may be empty:
 //!
-//! 1. Leading statements that only add to the schema. A write between two of them has the result that it would have had
-//!    before or after the transaction.
+//! 1. Leading statements that only add to the schema (`may_commit_early`). A write between two of them has the result
+//!    that it would have had before or after the transaction.
 //! 2. Everything from the first statement that is not on the list. It runs as written in one transaction, which first
 //!    takes the locks of the leading statements again.
-//! 3. Trailing plain indexes, on which no result depends.
+//! 3. Trailing plain indexes, on which no result depends (`may_commit_late`).
+//!
+//! A `Source` is a statement of the script with its comments. A *version update* writes Alembic's version table.
 
 use super::effects::{self, Words};
 use super::transactions::Source;
@@ -43,11 +46,8 @@ pub fn may_commit_early(statement: &Statement, later: &[Source], catalog: &Catal
             inherits,
             ..
         } => {
-            !from_query
-                && partition_of
-                    .iter()
-                    .chain(inherits)
-                    .all(|parent| catalog.is_new(&catalog.resolve(parent)))
+            let is_new = |parent: &Name| catalog.is_new(&catalog.resolve(parent));
+            !from_query && partition_of.iter().chain(inherits).all(is_new)
         }
         StatementKind::AlterTable {
             kind: AlteredKind::Table,
@@ -95,7 +95,9 @@ pub fn may_commit_early(statement: &Statement, later: &[Source], catalog: &Catal
     }
 }
 
+/// Decides `may_commit_early` for the subcommands of `ALTER TABLE`. `words` are those of the whole statement.
 fn may_alter_early(parts: &[TablePart], words: &Words, later: &[Source]) -> bool {
+    // In separate transactions, a new column's default and a later statement would read different times.
     let shares_time = words.has_any(&TIME_WORDS)
         && later
             .iter()

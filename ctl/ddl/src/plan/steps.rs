@@ -100,7 +100,7 @@ fn plan_file(
 ) -> Result<Vec<Step>, Vec<Rejection>> {
     let script = options.lint.script(path, text);
     transactions::check_length(&script).map_err(|rejection| vec![rejection])?;
-    let transactions = transactions::read((path, text), &script, catalog, &options.lint)?;
+    let transactions = transactions::read(path, text, &script, catalog, &options.lint)?;
     let mut builder = StepBuilder {
         path,
         session: Session::new(&options.lint, None, &script),

@@ -51,7 +51,8 @@ pub type Rejection = (usize, Unsupported);
 
 /// Returns the transactions of a script, without their `BEGIN` and `COMMIT`.
 pub fn read(
-    (path, text): (&str, &str),
+    path: &str,
+    text: &str,
     script: &Script,
     catalog: &Catalog,
     options: &Options,
@@ -145,14 +146,7 @@ fn blocks(script: &Script, mode: CommitMode, block_scope: Scope) -> Result<Vec<T
     let mut sources = Vec::new();
     // The line of the `BEGIN` that is not committed yet.
     let mut open_begin = None;
-    let mut end = |scope, sources: &mut Vec<Source>| {
-        if !sources.is_empty() {
-            blocks.push(Transaction {
-                scope,
-                sources: std::mem::take(sources),
-            });
-        }
-    };
+
     for (statement, comments) in script.statements.iter().zip(&script.comments) {
         let source = |statement| Source {
             statement,
@@ -165,14 +159,14 @@ fn blocks(script: &Script, mode: CommitMode, block_scope: Scope) -> Result<Vec<T
             }
             StatementKind::Begin => {
                 if !mode.starts_in_transaction() {
-                    end(Scope::Implicit, &mut sources);
+                    blocks.extend(take_block(Scope::Implicit, &mut sources));
                 }
                 open_begin = Some(line);
                 sources.extend(isolation_level(statement).map(source));
             }
             StatementKind::Commit => {
                 open_begin.take().ok_or((line, Unsupported::MissingBegin))?;
-                end(block_scope, &mut sources);
+                blocks.extend(take_block(block_scope, &mut sources));
             }
             kind if effects::is_non_transactional(kind)
                 && (mode.starts_in_transaction() || open_begin.is_some()) =>
@@ -180,22 +174,29 @@ fn blocks(script: &Script, mode: CommitMode, block_scope: Scope) -> Result<Vec<T
                 return Err((line, Unsupported::InTransaction));
             }
             // The rollout controls the timeouts itself.
-            StatementKind::Set { name, .. }
-                if matches!(
-                    name.as_str(),
-                    "lock_timeout" | "statement_timeout" | "transaction_timeout"
-                ) => {}
+            StatementKind::Set { name, .. } if is_timeout_setting(name) => {}
             _ => sources.push(source(statement.clone())),
         }
     }
     if let Some(line) = open_begin {
         return Err((line, Unsupported::MissingCommit));
     }
-    match mode {
-        CommitMode::Forced => end(Scope::Explicit, &mut sources),
-        _ => end(Scope::Implicit, &mut sources),
-    }
+    let last_scope = match mode {
+        CommitMode::Forced => Scope::Explicit,
+        _ => Scope::Implicit,
+    };
+    blocks.extend(take_block(last_scope, &mut sources));
     Ok(blocks)
+}
+
+/// Moves the collected `sources` into a transaction, unless there are none.
+fn take_block(scope: Scope, sources: &mut Vec<Source>) -> Option<Transaction> {
+    let sources = std::mem::take(sources);
+    (!sources.is_empty()).then_some(Transaction { scope, sources })
+}
+
+fn is_timeout_setting(name: &str) -> bool {
+    matches!(name, "lock_timeout" | "statement_timeout" | "transaction_timeout")
 }
 
 /// Returns the statement that sets the isolation level of a `BEGIN`.

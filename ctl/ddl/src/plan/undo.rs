@@ -29,6 +29,8 @@ pub fn undo_in_step(kind: &StatementKind, step: &Step, catalog: &Catalog) -> Opt
     })
 }
 
+/// Reverts the subcommands that `undo_statement` cannot. An *online form* is a sequence of steps that replaces one
+/// blocking statement.
 fn undo_actions(table: &Name, parts: &[TablePart], step: &Step, catalog: &Catalog) -> Option<String> {
     let resolved = catalog.resolve(table);
     let alter = |action: String| format!("ALTER TABLE {table} {action}");
@@ -113,32 +115,35 @@ pub fn undo_statement(statement_kind: &StatementKind) -> Option<String> {
             only,
             if_exists: false,
             parts,
-        } => {
-            if let [
-                TablePart {
-                    action: TableAction::Rename(to),
-                    ..
-                },
-            ] = parts.as_slice()
-            {
-                let renamed = table.in_same_schema(to.clone());
-                return Some(format!("ALTER TABLE {renamed} RENAME TO {}", quote(&table.name)));
-            }
-            let undone: Option<Vec<String>> = parts.iter().rev().map(undo_subcommand).collect();
-            let undone: Vec<String> = undone?.into_iter().filter(|part| !part.is_empty()).collect();
-            if undone.is_empty() {
-                // The statement only validates constraints. They can stay validated, so there is nothing to revert.
-                return Some(NOTHING_TO_UNDO.to_owned());
-            }
-            let only = if *only { "ONLY " } else { "" };
-            format!("ALTER TABLE {only}{table} {}", undone.join(", "))
-        }
+        } => undo_alter_table(table, *only, parts)?,
         StatementKind::Analyze { .. } | StatementKind::Comment { .. } => NOTHING_TO_UNDO.to_owned(),
         _ => return None,
     })
 }
 
-/// Returns the subcommand that reverts `part`, or an empty string if nothing needs to be reverted.
+/// Reverts the subcommands in reverse order. `only` is whether the statement has `ONLY`.
+fn undo_alter_table(table: &Name, only: bool, parts: &[TablePart]) -> Option<String> {
+    if let [part] = parts
+        && let TableAction::Rename(to) = &part.action
+    {
+        let renamed = table.in_same_schema(to.clone());
+        return Some(format!("ALTER TABLE {renamed} RENAME TO {}", quote(&table.name)));
+    }
+    let mut undone = Vec::new();
+    for part in parts.iter().rev() {
+        // A constraint can stay validated, so there is nothing to revert.
+        if !matches!(part.action, TableAction::ValidateConstraint(_)) {
+            undone.push(undo_subcommand(part)?);
+        }
+    }
+    if undone.is_empty() {
+        return Some(NOTHING_TO_UNDO.to_owned());
+    }
+    let only = if only { "ONLY " } else { "" };
+    Some(format!("ALTER TABLE {only}{table} {}", undone.join(", ")))
+}
+
+/// Returns the subcommand that reverts `part`, if there is one.
 fn undo_subcommand(part: &TablePart) -> Option<String> {
     Some(match &part.action {
         TableAction::AddColumn {
@@ -167,7 +172,6 @@ fn undo_subcommand(part: &TablePart) -> Option<String> {
         TableAction::RenameConstraint { from, to } => {
             format!("RENAME CONSTRAINT {} TO {}", quote(to), quote(from))
         }
-        TableAction::ValidateConstraint(_) => String::new(),
         _ => return None,
     })
 }

@@ -1,4 +1,5 @@
-//! Plans a script for a database that nobody uses yet. This analyzes no locks, and needs no schema.
+//! Plans a migration script for a database that no application uses yet. Blocking does not matter there, so the script
+//! becomes a single step of the rollout. This analyzes no locks, and needs no schema.
 
 use super::{Step, classify, transactions};
 use crate::catalog::Catalog;
@@ -10,7 +11,7 @@ use crate::parse::with_tokens;
 #[must_use]
 pub fn single_transaction(path: &str, text: &str, options: &Options) -> Option<Step> {
     let script = options.script(path, text);
-    let transactions = transactions::read((path, text), &script, &Catalog::default(), options).ok()?;
+    let transactions = transactions::read(path, text, &script, &Catalog::default(), options).ok()?;
     let statements = transactions
         .iter()
         .flat_map(|it| &it.sources)
@@ -29,7 +30,8 @@ pub fn single_transaction(path: &str, text: &str, options: &Options) -> Option<S
     })
 }
 
-/// Returns the plain form of a concurrent statement, after one that fails where only the plain form would work.
+/// Returns two statements that replace `CREATE INDEX CONCURRENTLY` or `DROP INDEX CONCURRENTLY`: a check, and the
+/// statement without that keyword. The check fails on a partitioned relation, as the original statement would.
 fn without_concurrently(statement: &Statement) -> Option<[String; 2]> {
     let relation = match &statement.kind {
         StatementKind::CreateIndex {

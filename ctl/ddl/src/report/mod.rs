@@ -7,7 +7,7 @@
 //! * `not-judged` and `not judged` mark remarks, such as about SQL that was not checked.
 //! * `safe` is the suggested safer SQL.
 
-use crate::analysis::Severity;
+use crate::analysis::{Finding, Severity};
 use crate::lint::{AnalyzedFile, AnalyzedStatement, Remark};
 use crate::model::{Name, StatementKind};
 use crate::rules;
@@ -59,36 +59,38 @@ pub fn json(files: &[AnalyzedFile]) -> Value {
             if matches!(analyzed.statement.kind, StatementKind::PsqlCommand(_)) {
                 continue;
             }
-            let analysis = &analyzed.verdict;
-            let locks: Map<String, Value> = analysis
-                .locks
-                .iter()
-                .map(|(name, mode)| (name.display_name(), json!(mode.to_string())))
-                .collect();
-            let findings: Vec<Value> = analysis
-                .findings
-                .iter()
-                .map(|finding| {
-                    json!({
-                        "rule": finding.rule,
-                        "severity": finding.severity,
-                        "message": finding.message,
-                        "safe": finding.safe_sql,
-                    })
-                })
-                .collect();
-            statements.push(json!({
-                "file": file.path,
-                "line": analyzed.statement.line,
-                "sql": analyzed.statement.sql,
-                "locks": locks,
-                "rewrites": !analysis.rewrites.is_empty(),
-                "scans_under_lock": !analysis.scans.is_empty(),
-                "findings": findings,
-            }));
+            statements.push(statement_json(file, analyzed));
         }
     }
     json!({"statements": statements, "unreadable": unreadable, "remarks": remarks})
+}
+
+fn statement_json(file: &AnalyzedFile, analyzed: &AnalyzedStatement) -> Value {
+    let analysis = &analyzed.verdict;
+    let locks: Map<String, Value> = analysis
+        .locks
+        .iter()
+        .map(|(name, mode)| (name.display_name(), json!(mode.to_string())))
+        .collect();
+    let findings: Vec<Value> = analysis.findings.iter().map(finding_json).collect();
+    json!({
+        "file": file.path,
+        "line": analyzed.statement.line,
+        "sql": analyzed.statement.sql,
+        "locks": locks,
+        "rewrites": !analysis.rewrites.is_empty(),
+        "scans_under_lock": !analysis.scans.is_empty(),
+        "findings": findings,
+    })
+}
+
+fn finding_json(finding: &Finding) -> Value {
+    json!({
+        "rule": finding.rule,
+        "severity": finding.severity,
+        "message": finding.message,
+        "safe": finding.safe_sql,
+    })
 }
 
 /// Formats the results as human-readable text.
@@ -213,44 +215,61 @@ fn escaped(text: &str) -> String {
 /// Formats the results as SARIF 2.1.0, for code scanning.
 #[must_use]
 pub fn sarif(files: &[AnalyzedFile]) -> Value {
-    let level = |severity| match severity {
-        Severity::Danger => "error",
-        Severity::Warning => "warning",
-        Severity::Advice => "note",
+    let results: Vec<Value> = files.iter().flat_map(sarif_results).collect();
+    json!({
+        "$schema": "https://json.schemastore.org/sarif-2.1.0.json",
+        "version": "2.1.0",
+        "runs": [{
+            "tool": {"driver": {"name": "pgctl ddl lint", "rules": sarif_rules()}},
+            "results": results,
+        }],
+    })
+}
+
+fn sarif_results(file: &AnalyzedFile) -> Vec<Value> {
+    let result = |rule: &str, level: &str, message: &str, line: usize| {
+        let location = json!({"artifactLocation": {"uri": file.path}, "region": {"startLine": line}});
+        json!({
+            "ruleId": rule,
+            "level": level,
+            "message": {"text": message},
+            "locations": [{"physicalLocation": location}],
+        })
     };
-    let location = |path: &str, line: usize| json!([{"physicalLocation": {"artifactLocation": {"uri": path}, "region": {"startLine": line}}}]);
     let mut results = Vec::new();
-    for file in files {
-        for Remark { line, message } in remarks_of(file) {
-            results.push(json!({
-                "ruleId": "not-judged", "level": "note", "message": {"text": message}, "locations": location(&file.path, line),
-            }));
+    for Remark { line, message } in remarks_of(file) {
+        results.push(result("not-judged", "note", &message, line));
+    }
+    for analyzed in &file.statements {
+        if let Some((line, reason)) = parse_failure(analyzed) {
+            results.push(result("unread", "error", reason, line));
         }
-        for analyzed in &file.statements {
-            if let Some((line, reason)) = parse_failure(analyzed) {
-                results.push(json!({
-                    "ruleId": "unread", "level": "error", "message": {"text": reason}, "locations": location(&file.path, line),
-                }));
-            }
-            for finding in &analyzed.verdict.findings {
-                results.push(json!({
-                    "ruleId": finding.rule,
-                    "level": level(finding.severity),
-                    "message": {"text": finding.message},
-                    "locations": location(&file.path, analyzed.statement.line),
-                }));
-            }
+        for finding in &analyzed.verdict.findings {
+            let level = match finding.severity {
+                Severity::Danger => "error",
+                Severity::Warning => "warning",
+                Severity::Advice => "note",
+            };
+            results.push(result(
+                finding.rule,
+                level,
+                &finding.message,
+                analyzed.statement.line,
+            ));
         }
     }
-    let mut rule_descriptors: Vec<Value> = rules::RULES
-        .iter()
-        .map(|rule| {
-            json!({
-                "id": rule.id, "name": rule.name,
-                "shortDescription": {"text": rule.title}, "fullDescription": {"text": rule.explanation},
-            })
-        })
-        .collect();
+    results
+}
+
+/// Describes the lint rules, and the two pseudo-rules for parse failures and remarks.
+fn sarif_rules() -> Vec<Value> {
+    let mut descriptors = Vec::new();
+    for rule in rules::RULES.iter() {
+        descriptors.push(json!({
+            "id": rule.id, "name": rule.name,
+            "shortDescription": {"text": rule.title}, "fullDescription": {"text": rule.explanation},
+        }));
+    }
     for (id, what) in [
         ("unread", "A file or a statement that could not be read"),
         (
@@ -258,14 +277,7 @@ pub fn sarif(files: &[AnalyzedFile]) -> Value {
             "SQL that was not checked: psql meta-commands and down migrations",
         ),
     ] {
-        rule_descriptors.push(json!({"id": id, "name": id, "shortDescription": {"text": what}}));
+        descriptors.push(json!({"id": id, "name": id, "shortDescription": {"text": what}}));
     }
-    json!({
-        "$schema": "https://json.schemastore.org/sarif-2.1.0.json",
-        "version": "2.1.0",
-        "runs": [{
-            "tool": {"driver": {"name": "pgctl ddl lint", "rules": rule_descriptors}},
-            "results": results,
-        }],
-    })
+    descriptors
 }

@@ -43,45 +43,71 @@ pub struct UnsupportedChangeset {
 /// # Errors
 /// Names the first directive that is not known to be harmless.
 pub fn check_changesets(text: &str) -> Result<(), UnsupportedChangeset> {
-    let comment = |(at, line): (usize, &str)| {
-        let words = line.trim_start().strip_prefix("--")?.split_whitespace();
-        Some((at + 1, words.collect::<Vec<_>>().join(" ").to_ascii_lowercase()))
-    };
-    let comments: Vec<(usize, String)> = lines(text).enumerate().filter_map(comment).collect();
-    let starting_with = |start| {
-        comments
-            .iter()
-            .filter(move |(_, it)| it.starts_with(start))
-            .count()
-    };
-    if starting_with("liquibase formatted sql") == 0 {
+    let comments = normalized_comments(text);
+    if !comments
+        .iter()
+        .any(|comment| comment.text.starts_with("liquibase formatted sql"))
+    {
         return Ok(());
     }
-    let is_one_changeset = starting_with("changeset ") == 1;
-    let is_harmless = |attribute: &&str| {
-        let matches =
-            |known: &&str| attribute == known || (known.ends_with(':') && attribute.starts_with(*known));
-        HARMLESS_ATTRIBUTES.iter().any(matches)
-            || (is_one_changeset && *attribute == "runintransaction:false")
-    };
-    for (line, comment) in &comments {
-        let directive = match comment.strip_prefix("changeset ") {
-            // The first word with a colon is AUTHOR:ID.
-            Some(rest) => rest
-                .split(' ')
-                .filter(|word| word.contains(':'))
-                .skip(1)
-                .find(|it| !is_harmless(it)),
-            None => DIRECTIVES.into_iter().find(|it| comment.starts_with(it)),
-        };
-        if let Some(directive) = directive {
+    let changeset_count = comments
+        .iter()
+        .filter(|comment| comment.text.starts_with("changeset "))
+        .count();
+    for comment in &comments {
+        if let Some(directive) = unsupported_directive(&comment.text, changeset_count) {
             return Err(UnsupportedChangeset {
-                line: *line,
+                line: comment.line,
                 directive: directive.trim_end().escape_default().to_string(),
             });
         }
     }
     Ok(())
+}
+
+/// A line that consists of a `--` comment.
+struct CommentLine {
+    /// The 1-based line number.
+    line: usize,
+    /// The comment's words in lowercase, separated by single spaces.
+    text: String,
+}
+
+fn normalized_comments(text: &str) -> Vec<CommentLine> {
+    let mut comments = Vec::new();
+    for (at, line) in lines(text).enumerate() {
+        if let Some(comment) = line.trim_start().strip_prefix("--") {
+            let words: Vec<&str> = comment.split_whitespace().collect();
+            comments.push(CommentLine {
+                line: at + 1,
+                text: words.join(" ").to_ascii_lowercase(),
+            });
+        }
+    }
+    comments
+}
+
+/// Returns the directive or the changeset attribute in `comment` that a rollout would ignore.
+fn unsupported_directive(comment: &str, changeset_count: usize) -> Option<&str> {
+    let Some(changeset) = comment.strip_prefix("changeset ") else {
+        return DIRECTIVES
+            .into_iter()
+            .find(|directive| comment.starts_with(directive));
+    };
+    // The first word with a colon is AUTHOR:ID.
+    let mut attributes = changeset.split(' ').filter(|word| word.contains(':')).skip(1);
+    attributes.find(|attribute| !is_harmless(attribute, changeset_count))
+}
+
+fn is_harmless(attribute: &str, changeset_count: usize) -> bool {
+    // A rollout can omit the transaction only for the whole file.
+    if attribute == "runintransaction:false" {
+        return changeset_count == 1;
+    }
+    HARMLESS_ATTRIBUTES.into_iter().any(|known| {
+        let allows_any_value = known.ends_with(':');
+        attribute == known || (allows_any_value && attribute.starts_with(known))
+    })
 }
 
 #[cfg(test)]

@@ -6,6 +6,13 @@ use super::super::lock::LockMode::{AccessExclusive, AccessShare, Share, ShareUpd
 use crate::model::{ConstraintKind, IndexAction, Name, ReindexTarget, Statement};
 use crate::parse::insert_concurrently;
 
+/// The table and the indexes that a `REINDEX` affects. They are not listed for a whole schema or database.
+#[derive(Default)]
+struct Reindexed {
+    table: Option<Name>,
+    indexes: Vec<Name>,
+}
+
 impl Analyzer<'_> {
     pub(super) fn alter_index(&mut self, index: &Name, what: &IndexAction) {
         let index = self.catalog.resolve(index);
@@ -46,21 +53,7 @@ impl Analyzer<'_> {
         statement: &Statement,
     ) {
         let name = name.map(|name| self.catalog.resolve(name));
-        // Find the affected table and indexes. They are not listed for a whole schema or database.
-        let (table, indexes): (Option<Name>, Vec<Name>) = match (target, &name) {
-            (ReindexTarget::Index, Some(index)) => (
-                self.catalog.indexes.get(index).map(|entry| entry.table.clone()),
-                vec![index.clone()],
-            ),
-            (ReindexTarget::Table, Some(table)) => (
-                Some(table.clone()),
-                self.catalog
-                    .indexes_of(table)
-                    .map(|(name, _)| name.clone())
-                    .collect(),
-            ),
-            _ => (None, Vec::new()),
-        };
+        let Reindexed { table, indexes } = self.reindexed_relations(target, name.as_ref());
         let subject = name.clone().unwrap_or_else(|| Name::plain("database"));
         if concurrently {
             for relation in table.iter().chain(&indexes) {
@@ -81,12 +74,7 @@ impl Analyzer<'_> {
         let message = format!(
             "Reindexing {subject} blocks writes to the table and the planning of queries that would use the index."
         );
-        let keyword = match target {
-            ReindexTarget::Index => "index",
-            ReindexTarget::Table => "table",
-            ReindexTarget::Schema => "schema",
-            ReindexTarget::Database => "database",
-        };
+        let keyword = target_keyword(target);
         let fix_blocker = self.concurrent_reindex_blocker(target, &subject, table.as_ref());
         // The safer form is the same statement with CONCURRENTLY inserted after the keyword.
         let safe_sql = match insert_concurrently(&statement.sql, keyword) {
@@ -97,6 +85,24 @@ impl Analyzer<'_> {
         // No table is known, so record the scan under the name of the reindexed object.
         if table.is_none() && !self.catalog.is_new(&subject) {
             self.analysis.scans.insert(subject);
+        }
+    }
+
+    fn reindexed_relations(&self, target: ReindexTarget, name: Option<&Name>) -> Reindexed {
+        match (target, name) {
+            (ReindexTarget::Index, Some(index)) => Reindexed {
+                table: self.catalog.indexes.get(index).map(|entry| entry.table.clone()),
+                indexes: vec![index.clone()],
+            },
+            (ReindexTarget::Table, Some(table)) => Reindexed {
+                table: Some(table.clone()),
+                indexes: self
+                    .catalog
+                    .indexes_of(table)
+                    .map(|(name, _)| name.clone())
+                    .collect(),
+            },
+            _ => Reindexed::default(),
         }
     }
 
@@ -123,5 +129,14 @@ impl Analyzer<'_> {
         } else {
             None
         }
+    }
+}
+
+fn target_keyword(target: ReindexTarget) -> &'static str {
+    match target {
+        ReindexTarget::Index => "index",
+        ReindexTarget::Table => "table",
+        ReindexTarget::Schema => "schema",
+        ReindexTarget::Database => "database",
     }
 }

@@ -7,54 +7,72 @@ use crate::model::{DomainAction, Name, TypeAction, quote};
 
 impl Analyzer<'_> {
     pub(super) fn alter_domain(&mut self, domain: &Name, action: &DomainAction) {
-        // `VALIDATE CONSTRAINT` also scans the tables, but it is already the recommended form and is not reported.
-        let (scans, report_scan) = match action {
-            DomainAction::AddConstraint { not_valid: false, .. } | DomainAction::SetNotNull => (true, true),
-            DomainAction::ValidateConstraint(_) => (true, false),
-            _ => (false, false),
-        };
         let domain = &self.catalog.resolve_type(domain);
-        if let DomainAction::Rename(_) | DomainAction::SetSchema(_) = action {
-            let message = format!("Clients that still use the old name of {domain} fail immediately.");
-            self.danger(domain, "H65", message, String::new());
-        }
-        if !scans || self.catalog.is_new(domain) {
-            return;
-        }
-        let tables_using_domain = self.catalog.users_of_domain(domain);
-        if self.catalog.complete && tables_using_domain.iter().all(|table| self.catalog.is_new(table)) {
-            return;
-        }
-        for table in &tables_using_domain {
-            self.lock(table, Share);
-            self.scan(table);
-        }
-        if report_scan {
-            let safe = match action {
-                DomainAction::AddConstraint { name, body, .. } => {
-                    let name = quote(&name.clone().unwrap_or_else(|| format!("{}_check", domain.name)));
-                    format!(
-                        "ALTER DOMAIN {domain} ADD CONSTRAINT {name} {body} NOT VALID;\n-- run off-peak, because validation still blocks writes:\nALTER DOMAIN {domain} VALIDATE CONSTRAINT {name};"
-                    )
-                }
-                _ => format!(
-                    "ALTER DOMAIN {domain} ADD CONSTRAINT {0} CHECK (VALUE IS NOT NULL) NOT VALID;\n-- run off-peak, because validation still blocks writes:\nALTER DOMAIN {domain} VALIDATE CONSTRAINT {0};",
-                    quote(&format!("{}_not_null", domain.name))
-                ),
-            };
-            let message = format!(
-                "Every table with a column of type {domain} is scanned while writes are blocked{}.",
-                if self.catalog.complete {
-                    String::new()
-                } else {
-                    "; use --schema to list the tables".to_owned()
-                }
-            );
-            self.danger(domain, "H66", message, safe);
-            if !self.catalog.complete {
-                // Without the whole schema, the scanned tables are unknown, so record the domain in their place.
-                self.analysis.scans.insert(domain.clone());
+        match action {
+            DomainAction::Rename(_) | DomainAction::SetSchema(_) => {
+                let message = format!("Clients that still use the old name of {domain} fail immediately.");
+                self.danger(domain, "H65", message, String::new());
             }
+            DomainAction::AddConstraint {
+                not_valid: false,
+                name,
+                body,
+            } => {
+                let name = name.clone().unwrap_or_else(|| format!("{}_check", domain.name));
+                self.add_domain_constraint(domain, &name, body);
+            }
+            DomainAction::SetNotNull => {
+                let name = format!("{}_not_null", domain.name);
+                self.add_domain_constraint(domain, &name, "CHECK (VALUE IS NOT NULL)");
+            }
+            // This also scans the tables, but it is already the recommended form and is not reported.
+            DomainAction::ValidateConstraint(_) if self.may_be_in_use(domain) => {
+                self.scan_domain_users(domain)
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns false if the current file has created the domain, or all tables that use it.
+    fn may_be_in_use(&self, domain: &Name) -> bool {
+        if self.catalog.is_new(domain) {
+            return false;
+        }
+        let tables = self.catalog.users_of_domain(domain);
+        // Without a schema dump, the catalog is not `complete`, so unknown tables may use the domain.
+        !self.catalog.complete || tables.iter().any(|table| !self.catalog.is_new(table))
+    }
+
+    fn scan_domain_users(&mut self, domain: &Name) {
+        for table in self.catalog.users_of_domain(domain) {
+            self.lock(&table, Share);
+            self.scan(&table);
+        }
+    }
+
+    /// Analyzes a constraint that is validated immediately, and suggests adding it as `NOT VALID`.
+    fn add_domain_constraint(&mut self, domain: &Name, name: &str, body: &str) {
+        if !self.may_be_in_use(domain) {
+            return;
+        }
+        self.scan_domain_users(domain);
+        let name = quote(name);
+        let safe_sql = format!(
+            "ALTER DOMAIN {domain} ADD CONSTRAINT {name} {body} NOT VALID;\n\
+             -- run off-peak, because validation still blocks writes:\n\
+             ALTER DOMAIN {domain} VALIDATE CONSTRAINT {name};"
+        );
+        let hint = if self.catalog.complete {
+            ""
+        } else {
+            "; use --schema to list the tables"
+        };
+        let message =
+            format!("Every table with a column of type {domain} is scanned while writes are blocked{hint}.");
+        self.danger(domain, "H66", message, safe_sql);
+        if !self.catalog.complete {
+            // Without the whole schema, the scanned tables are unknown, so record the domain in their place.
+            self.analysis.scans.insert(domain.clone());
         }
     }
 

@@ -1,4 +1,8 @@
-//! Generates the steps that add and validate the constraints of the shadow columns.
+//! Generates the steps of `pgctl ddl expand` that add constraints to the *shadow columns*, the added columns of the new
+//! type. Each constraint is added as NOT VALID, and then validated without blocking writes.
+//!
+//! A constraint on an old column gets a *replacement* (`twin`). Some replacements wait for the *contraction*, the later
+//! rollout that swaps the columns. The others exist before the new schema version *opens* to applications.
 
 use super::{exclusive_locks, non_blocking_step};
 use crate::expand::{Constraint, Expansion, Table, helpers, transaction};

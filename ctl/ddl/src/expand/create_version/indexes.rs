@@ -1,4 +1,5 @@
-//! Generates the steps that build the replacement (`twin`) of each index on the shadow columns.
+//! Generates the steps of `pgctl ddl expand` that build indexes without blocking writes. Each index on a changing
+//! column gets a *replacement* (`twin`): the same index on the *shadow column*, the added column of the new type.
 
 use crate::expand::{Index, IndexFacts, IndexPart, Table, basic_step, literal, transaction};
 use crate::model::quote;

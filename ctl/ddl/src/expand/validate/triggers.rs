@@ -1,4 +1,7 @@
-//! Checks how an expansion interacts with the table's own triggers and rules.
+//! Checks how `pgctl ddl expand` interacts with the table's own triggers and rules.
+//!
+//! The command adds *shadow columns* of the new types, which a trigger function can notice. The *backfill* then updates
+//! every row to fill them, and must fire no trigger or rule. The *contraction* later removes the old columns and names.
 
 use super::TableValidator;
 use crate::expand::Table;

@@ -1,4 +1,7 @@
-//! Flyway's directories, with its default settings.
+//! Reads a migration directory as Flyway does with its default settings.
+//!
+//! Flyway classifies files by name: versioned (`V1__name.sql`), baseline (`B1__name.sql`), repeatable (`R__name.sql`),
+//! and callbacks such as `beforeMigrate.sql`. An `Objection` is the reason why pgctl cannot run a file as Flyway does.
 
 use super::{Directory, Objection, Tree, file_name, is_sql};
 use crate::migrate::Tool;
@@ -17,7 +20,8 @@ const DEFAULT_SETTINGS: [&str; 4] = [
     "encoding=utf-8",
 ];
 
-/// The numbers of a version, each as its length and its digits, without leading zeros or trailing zero parts.
+/// The numbers of a version, without leading zeros or trailing zero parts. Each is stored as its length and its digits,
+/// so that numbers of any size sort by value. Zero therefore has no digits.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Version(Vec<(usize, String)>);
 
@@ -97,12 +101,12 @@ pub(super) fn read(tree: &Tree, directory: &mut Directory) {
             Some(Name::Baseline(version) | Name::Versioned(version)) => {
                 directory
                     .migrations
-                    .push(tree.migration(Tool::Flyway, (version.to_string(), path), up));
+                    .push(tree.migration(Tool::Flyway, version.to_string(), path, up));
             }
             Some(Name::Repeatable) => {
                 directory
                     .repeatable
-                    .push(tree.migration(Tool::Flyway, (path.to_owned(), path), up))
+                    .push(tree.migration(Tool::Flyway, path.to_owned(), path, up))
             }
             None if is_callback(path) => directory.obstacles.push((path.to_owned(), Objection::Callback)),
             None => {}
@@ -116,31 +120,45 @@ pub(super) fn read(tree: &Tree, directory: &mut Directory) {
         .sort_by_cached_key(|it| file_name(&it.file.name).replace('_', " "));
 }
 
-/// `configuration` is the content of `FILE.conf`.
+/// Returns what Flyway runs of a file. `configuration` is the content of `FILE.conf`.
 pub(super) fn up_section(text: &str, configuration: Option<&str>) -> Result<UpSection, Objection> {
-    let (mut has_placeholders, mut wrapping) = (true, Wrapping::Flyway);
-    for line in lines(configuration.unwrap_or_default()).map(str::trim) {
-        match line
-            .split_whitespace()
-            .collect::<String>()
-            .to_ascii_lowercase()
-            .as_str()
-        {
-            "placeholderreplacement=false" => has_placeholders = false,
-            "executeintransaction=false" => wrapping = Wrapping::Statements,
-            setting
-                if line.is_empty() || line.starts_with(['#', '!']) || DEFAULT_SETTINGS.contains(&setting) => {
+    let settings = ScriptSettings::parse(configuration.unwrap_or_default())?;
+    if settings.replaces_placeholders {
+        for statement in split(text) {
+            if let Some(name) = placeholder(statement.text) {
+                return Err(Objection::Placeholder(format!("${{{name}}}")));
             }
-            _ => return Err(Objection::Setting(line.to_owned())),
         }
     }
-    match split(text)
-        .iter()
-        .find_map(|it| placeholder(it.text))
-        .filter(|_| has_placeholders)
-    {
-        Some(name) => Err(Objection::Placeholder(format!("${{{name}}}"))),
-        None => Ok(UpSection::whole(text, wrapping)),
+    Ok(UpSection::whole(text, settings.wrapping))
+}
+
+/// The settings of a script configuration file.
+struct ScriptSettings {
+    replaces_placeholders: bool,
+    wrapping: Wrapping,
+}
+
+impl ScriptSettings {
+    /// Fails on a setting that pgctl does not follow.
+    fn parse(configuration: &str) -> Result<ScriptSettings, Objection> {
+        let mut settings = ScriptSettings {
+            replaces_placeholders: true,
+            wrapping: Wrapping::Flyway,
+        };
+        for line in lines(configuration).map(str::trim) {
+            if line.is_empty() || line.starts_with(['#', '!']) {
+                continue;
+            }
+            let setting = line.split_whitespace().collect::<String>().to_ascii_lowercase();
+            match setting.as_str() {
+                "placeholderreplacement=false" => settings.replaces_placeholders = false,
+                "executeintransaction=false" => settings.wrapping = Wrapping::Statements,
+                other if DEFAULT_SETTINGS.contains(&other) => {}
+                _ => return Err(Objection::Setting(line.to_owned())),
+            }
+        }
+        Ok(settings)
     }
 }
 

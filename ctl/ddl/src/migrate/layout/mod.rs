@@ -1,5 +1,9 @@
-//! The one reader of migration directories. It determines the layout, and classifies each file as a migration, as ignored
-//! by that tool, or as unsupported.
+//! Reads a migration directory as its tool, such as Flyway or goose, does.
+//!
+//! A [`Tree`] holds the raw files. [`Tree::detect`] finds the tool, and [`Tree::read`] classifies each file in a
+//! [`Directory`]: as a migration, as ignored by that tool, or as unsupported. An [`Objection`] is the reason why pgctl
+//! cannot run a file as its tool does. A *down migration* reverts another, and the *up section* is the part of a file
+//! that applies the change.
 
 pub mod flyway;
 mod nested;
@@ -59,17 +63,23 @@ impl Tree {
 
     /// Returns whether the name of the file, or of a directory above it, is that of a down migration.
     fn is_down(&self, path: &str) -> bool {
-        let mut ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]);
-        ends.any(|end| {
-            let name = file_name(&path[..end]);
-            let parent = &path[..end - name.len()];
-            let has_sibling = |other: &str| {
-                let other = format!("{parent}{other}");
-                let next = self.files.range(other.clone()..).next();
-                next.is_some_and(|(path, _)| *path == other || path.starts_with(&format!("{other}/")))
-            };
-            is_down_migration(name, has_sibling)
-        })
+        let mut parent = String::new();
+        for name in path.split('/') {
+            if is_down_migration(name, |sibling: &str| {
+                self.has_entry(&format!("{parent}{sibling}"))
+            }) {
+                return true;
+            }
+            parent.push_str(name);
+            parent.push('/');
+        }
+        false
+    }
+
+    /// Returns whether the first file at or after `path`, in sort order, is `path` itself or is below it.
+    fn has_entry(&self, path: &str) -> bool {
+        let next = self.files.range(path.to_owned()..).next();
+        next.is_some_and(|(file, _)| file == path || file.starts_with(&format!("{path}/")))
     }
 
     /// Finds the tool. If the names fit several, one whose version table the database has wins.
@@ -132,7 +142,8 @@ impl Tree {
     fn migration(
         &self,
         tool: Tool,
-        (version, path): (String, &str),
+        version: String,
+        path: &str,
         up: impl FnOnce(&str) -> Result<Option<UpSection>, Objection>,
     ) -> Migration {
         let unread = |objection| {
@@ -213,24 +224,30 @@ impl Directory {
         recorded: &BTreeSet<&str>,
         is_new: bool,
     ) -> Result<(), Error> {
-        let pending = self
-            .migrations
+        let obstacles = self
+            .obstacles
             .iter()
-            .chain(&self.repeatable)
-            .filter(|it| is_pending(&it.file.name));
-        let objections = pending.filter_map(|it| Some((&it.file.name, it.objection.as_ref()?)));
-        let obstacles = self.obstacles.iter().map(|(name, objection)| (name, objection));
-        let mut all = obstacles
-            .filter(|(name, _)| !recorded.contains(name.as_str()))
-            .chain(objections);
-        let applies = |(name, objection): &(&String, &Objection)| match objection {
-            Objection::Baseline => is_new,
-            // The directory has been applied with such files before.
-            Objection::Unlike => !recorded.iter().any(|other| plain::is_alike(name, other)),
-            _ => true,
-        };
-        all.find(applies).map_or(Ok(()), |(name, objection)| {
-            Err(Error::Unsupported(name.clone(), objection.clone()))
-        })
+            .filter(|(name, _)| !recorded.contains(name.as_str()));
+        let mut objections: Vec<(&String, &Objection)> =
+            obstacles.map(|(name, objection)| (name, objection)).collect();
+        for migration in self.migrations.iter().chain(&self.repeatable) {
+            if let Some(objection) = &migration.objection
+                && is_pending(&migration.file.name)
+            {
+                objections.push((&migration.file.name, objection));
+            }
+        }
+        for (name, objection) in objections {
+            let applies = match objection {
+                Objection::Baseline => is_new,
+                // The objection is void if the directory has been applied with such files before.
+                Objection::Unlike => !recorded.iter().any(|other| plain::is_alike(name, other)),
+                _ => true,
+            };
+            if applies {
+                return Err(Error::Unsupported(name.clone(), objection.clone()));
+            }
+        }
+        Ok(())
     }
 }

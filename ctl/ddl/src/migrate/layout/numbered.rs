@@ -1,4 +1,9 @@
-//! The flat directories of golang-migrate, goose, sqlx and dbmate.
+//! Reads the migration directories of golang-migrate, goose, sqlx and dbmate, in which each file's name starts with its
+//! version number.
+//!
+//! goose and dbmate divide a file with *markers*, which are comments such as `-- +goose Up`. The *up section* applies
+//! the change, and the *down section* reverts it. `Wrapping` is whether the tool runs the file in a transaction. An
+//! `Objection` is the reason why pgctl cannot run a file as the tool does.
 
 use super::{Directory, Objection, Tree, is_numbered, is_sql};
 use crate::migrate::{Error, Tool};
@@ -92,9 +97,7 @@ pub(super) fn read(tree: &Tree, directory: &mut Directory) {
                     true => up_section(tool, text).map(Some),
                     false => Err(Objection::Program),
                 };
-                directory
-                    .migrations
-                    .push(tree.migration(tool, (version, path), up));
+                directory.migrations.push(tree.migration(tool, version, path, up));
             }
             // The tool would silently skip or reject what was meant as a migration.
             None if is_numbered(path) && is_sql(path) && !tree.is_down(path) => {
@@ -174,26 +177,21 @@ fn wrapping(tool: Tool, text: &str) -> Wrapping {
 
 /// Detects a misspelled marker, which could make the down section run.
 fn is_unknown_annotation(tool: Tool, line: &str) -> bool {
-    let (prefix, separator, known): (_, _, &[&str]) = match tool {
-        Tool::Goose => (
-            "+goose",
-            " ",
-            &[
-                "Up",
-                "Down",
-                "StatementBegin",
-                "StatementEnd",
-                "NO TRANSACTION",
-                "ENVSUB",
-            ],
-        ),
-        _ => ("migrate:", "", &["up", "down"]),
+    const GOOSE: &[&str] = &[
+        "+goose Up",
+        "+goose Down",
+        "+goose StatementBegin",
+        "+goose StatementEnd",
+        "+goose NO TRANSACTION",
+        "+goose ENVSUB",
+    ];
+    const DBMATE: &[&str] = &["migrate:up", "migrate:down"];
+    let (prefix, known) = match tool {
+        Tool::Goose => ("+goose", GOOSE),
+        _ => ("migrate:", DBMATE),
     };
     let comment = line.trim_start().strip_prefix("--").unwrap_or_default();
-    comment.trim_start().starts_with(prefix)
-        && !known
-            .iter()
-            .any(|word| is_marker(line, &format!("{prefix}{separator}{word}")))
+    comment.trim_start().starts_with(prefix) && !known.iter().any(|marker| is_marker(line, marker))
 }
 
 /// Returns whether `line` is a comment that starts with the words of `marker`.

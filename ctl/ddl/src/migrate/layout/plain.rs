@@ -1,5 +1,9 @@
-//! Directories of no tool that pgctl models. Their SQL files run in the order of their names, unless there is a sign that
-//! their tool would do something else.
+//! Reads a migration directory that belongs to none of the tools that pgctl supports. Its SQL files run in the order of
+//! their names, or in that of a Sqitch plan.
+//!
+//! The directory may still be meant for another tool, such as tern, yoyo, Liquibase or graphile-migrate. If a file
+//! shows that its tool would do something else, it gets an `Objection`, which keeps pgctl from running it. The `model`
+//! is the directory's most typical file, with which the others are compared.
 
 use super::{Directory, Objection, Tree, file_name, flyway, is_numbered, is_sql};
 use crate::migrate::{Error, Tool};
@@ -62,7 +66,7 @@ pub(super) fn read(tree: &Tree, directory: &mut Directory) {
         };
         directory
             .migrations
-            .push(tree.migration(Tool::None, ((*path).to_owned(), path), up));
+            .push(tree.migration(Tool::None, (*path).to_owned(), path, up));
     }
     for path in tree.paths().filter(|path| !is_sql(path)) {
         if let Some(objection) = program_objection(path, model) {
@@ -89,7 +93,8 @@ fn sqitch_changes<'p>(tree: &Tree, paths: &[&'p str]) -> Option<Vec<&'p str>> {
     Some(changes)
 }
 
-/// Returns the file that shows best what a migration looks like.
+/// Returns the file that shows best what a migration looks like. It prefers a graphile-migrate file, then a numbered
+/// one, and then one outside subdirectories.
 fn most_typical<'p>(tree: &Tree, paths: &[&'p str]) -> Option<&'p str> {
     paths
         .iter()
