@@ -10,7 +10,7 @@ use super::sql::{Db, literal};
 use agent_core::cluster::{Rollout, RolloutStep};
 use agent_ports::SqlError;
 
-/// The start of a reference. The function does not exist, so the step fails on an agent that knows no stored statements.
+/// The start of a reference. The function does not exist, so the step fails on an agent without this feature.
 const REFERENCE: &str = "SELECT pgctl.stored_statements(";
 const COMMENT: &str = "pgctl: statements of a rollout";
 

@@ -1,4 +1,4 @@
-//! Checks early whether the indexes and CHECK constraints of a column fit the new type that `pgctl ddl expand` gives it.
+//! Checks early whether the indexes and CHECK constraints of a column fit its new type in `pgctl ddl expand`.
 //!
 //! The *trial* creates their replacements on an empty copy of the table that has the new columns. One that does not
 //! fit then fails the rollout before anything has changed.
