@@ -12,6 +12,7 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use std::io;
+use std::ops::ControlFlow;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -23,6 +24,9 @@ const RESTART_AFTER: Duration = Duration::from_millis(100);
 const START_PERIOD: Duration = Duration::from_secs(5);
 /// After this many failed starts in a row the container exits, so that its engine shows the failure.
 const MAX_FAILED_STARTS: u32 = 5;
+/// The exit codes for an invalid configuration, an agent that is too old for its cluster, and a second agent with this
+/// node's identity. A restart cannot fix them.
+const PERMANENT_FAILURES: [u8; 3] = [ConfigError::EXIT_CODE, TooOld::EXIT_CODE, CloneError::EXIT_CODE];
 
 /// Runs the agent until the container stops or a restart cannot help. Returns the agent's exit code.
 ///
@@ -58,55 +62,95 @@ pub fn supervise(config: &NodeConfig, is_valid: impl FnOnce() -> bool) -> io::Re
 
 /// Starts the agent, forwards the blocked `signals` to it, and restarts it when it exits.
 fn restart_until_stopped(signals: &SigSet) -> io::Result<u8> {
-    let mut agent = start()?;
-    let (mut started, mut failed_starts) = (Instant::now(), 0);
-    let mut is_stopping = false;
+    let mut supervisor = Supervisor {
+        agent: start()?,
+        started: Instant::now(),
+        failed_starts: 0,
+        is_stopping: false,
+    };
     loop {
-        match signals.wait()? {
+        supervisor.forward(signals.wait()?);
+        while let Some(exit) = reap_children(supervisor.agent)? {
+            if let ControlFlow::Break(code) = supervisor.restart_after(exit)? {
+                return Ok(code);
+            }
+        }
+    }
+}
+
+/// How the agent's process has ended.
+enum AgentExit {
+    Code(u8),
+    /// [`SHUTDOWN`] killed the agent before it had installed its handler, so its server is still running.
+    MissedShutdown,
+}
+
+/// Reaps the children that have exited. Returns early with the exit of `agent`, which is the only one that matters.
+fn reap_children(agent: Pid) -> io::Result<Option<AgentExit>> {
+    loop {
+        let exit = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+            Ok(WaitStatus::Exited(pid, code)) if pid == agent => {
+                AgentExit::Code(u8::try_from(code).unwrap_or(1))
+            }
+            Ok(WaitStatus::Signaled(pid, SHUTDOWN, _)) if pid == agent => AgentExit::MissedShutdown,
+            Ok(WaitStatus::Signaled(pid, ..)) if pid == agent => AgentExit::Code(1),
+            Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => return Ok(None),
+            Ok(_) => continue,
+            Err(error) => return Err(error.into()),
+        };
+        return Ok(Some(exit));
+    }
+}
+
+/// The running agent, and what is needed to decide on its next restart.
+struct Supervisor {
+    agent: Pid,
+    started: Instant,
+    /// The number of consecutive failed starts.
+    failed_starts: u32,
+    /// The container has been asked to stop.
+    is_stopping: bool,
+}
+
+impl Supervisor {
+    fn forward(&mut self, signal: Signal) {
+        match signal {
             Signal::SIGCHLD => {}
             // Ignore a failure, because the agent may have just exited.
-            Signal::SIGHUP => drop(kill(agent, Signal::SIGHUP)),
+            Signal::SIGHUP => drop(kill(self.agent, Signal::SIGHUP)),
             _ => {
-                is_stopping = true;
-                let _ = kill(agent, SHUTDOWN);
+                self.is_stopping = true;
+                let _ = kill(self.agent, SHUTDOWN);
                 // An agent that is restarting misses the request, so it is repeated.
                 nix::unistd::alarm::set(1);
             }
         }
-        loop {
-            // Reap every child that has exited. Only the agent's own exit matters.
-            let code = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-                Ok(WaitStatus::Exited(pid, code)) if pid == agent => u8::try_from(code).unwrap_or(1),
-                // The agent had not installed its handler yet, so its server is still running.
-                Ok(WaitStatus::Signaled(pid, SHUTDOWN, _))
-                    if pid == agent && failed_starts < MAX_FAILED_STARTS =>
-                {
-                    (agent, failed_starts) = (start()?, failed_starts + 1);
-                    continue;
-                }
-                Ok(WaitStatus::Signaled(pid, ..)) if pid == agent => 1,
-                Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => break,
-                other => {
-                    other?;
-                    continue;
-                }
-            };
-            // These exit codes mean an invalid configuration, an agent that is too old for its cluster, or a second
-            // agent with this node's identity. A restart cannot fix them.
-            if is_stopping
-                || [ConfigError::EXIT_CODE, TooOld::EXIT_CODE, CloneError::EXIT_CODE].contains(&code)
-            {
-                return Ok(code);
+    }
+
+    /// Starts the next agent, or breaks with the container's exit code.
+    fn restart_after(&mut self, exit: AgentExit) -> io::Result<ControlFlow<u8>> {
+        let code = match exit {
+            AgentExit::MissedShutdown if self.failed_starts < MAX_FAILED_STARTS => {
+                self.agent = start()?;
+                self.failed_starts += 1;
+                return Ok(ControlFlow::Continue(()));
             }
-            let has_failed = code != 0 && started.elapsed() < START_PERIOD;
-            failed_starts = if has_failed { failed_starts + 1 } else { 0 };
-            if failed_starts == MAX_FAILED_STARTS {
-                tracing::error!("stopping the container: the agent failed to start {failed_starts} times");
-                return Ok(code);
-            }
-            std::thread::sleep(RESTART_AFTER);
-            (agent, started) = (start()?, Instant::now());
+            AgentExit::MissedShutdown => 1,
+            AgentExit::Code(code) => code,
+        };
+        if self.is_stopping || PERMANENT_FAILURES.contains(&code) {
+            return Ok(ControlFlow::Break(code));
         }
+        let has_failed = code != 0 && self.started.elapsed() < START_PERIOD;
+        self.failed_starts = if has_failed { self.failed_starts + 1 } else { 0 };
+        if self.failed_starts == MAX_FAILED_STARTS {
+            tracing::error!("stopping the container: the agent failed to start {MAX_FAILED_STARTS} times");
+            return Ok(ControlFlow::Break(code));
+        }
+        std::thread::sleep(RESTART_AFTER);
+        self.agent = start()?;
+        self.started = Instant::now();
+        Ok(ControlFlow::Continue(()))
     }
 }
 

@@ -12,6 +12,7 @@ use agent_consensus::{CloneError, TooOld};
 use agent_ports::service_manager::SUPERVISED;
 use agent_upgrade::{NodeFile, PredecessorInfo, retire_old_server};
 use clap::{Parser, Subcommand};
+use std::fmt::Display;
 use std::io::{ErrorKind, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -73,33 +74,18 @@ fn main() -> ExitCode {
     if agent_config::is_replaced_by_environment(&arguments.config) {
         arguments.config = "/dev/null".into();
     }
-    if let Some(Command::Guard(arguments)) = &arguments.command {
-        return match arguments.run() {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
-                telemetry::print_error(format!("pgctl-agent guard: {error:#}"));
-                ExitCode::FAILURE
-            }
-        };
-    }
-    if let Some(Command::CheckRepositories(check)) = &arguments.command {
-        let checked = check.run().map_err(telemetry::print_error);
-        return checked.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
-    }
-    if let Some(Command::Standalone { config }) = &arguments.command {
-        return exit_code_of(standalone::begin(config));
+    if let Some(command) = &arguments.command {
+        return run_subcommand(command);
     }
     let is_check = arguments.check_config || arguments.reload.is_some();
+    // Only an ordinary start may fall back on the last valid copy of the file.
     let chosen = match is_check || arguments.dump_config || arguments.beside {
         true => Source::read(&arguments.config),
         false => Source::choose(&arguments.config),
     };
     let (source, loaded) = match chosen {
         Ok(chosen) => chosen,
-        Err(error) => {
-            telemetry::print_error(error);
-            return ExitCode::from(ConfigError::EXIT_CODE);
-        }
+        Err(error) => return config_error(error),
     };
     if arguments.dump_config {
         return print(&loaded.dump());
@@ -108,40 +94,68 @@ fn main() -> ExitCode {
         && let Err(error) = agent_postgres::reject_empty_mount_point(&postgres.data_dir)
     {
         telemetry::print_error(format!("pgctl-agent: {error}"));
-        // Only `--check-config` fails here, because a member whose disk was replaced must still start and vote.
+        // Only a check fails here, because a member whose disk was replaced must still start and vote.
         if is_check {
             return ExitCode::from(ConfigError::EXIT_CODE);
         }
     }
     if is_check {
-        if let Some(why) = source.obstacle(&loaded.config) {
-            telemetry::print_error(why);
-            return ExitCode::from(ConfigError::EXIT_CODE);
-        }
-        return match (config_check::is_valid(&loaded.config), arguments.reload) {
-            (true, Some(pid)) => exit_code_of(reload::request(&loaded.config.node.state_dir, pid)),
-            (true, None) => print(&format!("{}\n", loaded.summary())),
-            (false, _) => ExitCode::from(ConfigError::EXIT_CODE),
-        };
+        return check_configuration(&source, &loaded, arguments.reload);
     }
     if let Err(error) = telemetry::start(&loaded.config.log) {
-        telemetry::print_error(format!("pgctl-agent: {error}"));
-        return ExitCode::from(ConfigError::EXIT_CODE);
+        return config_error(format!("pgctl-agent: {error}"));
     }
     // In a container, this process supervises the agent as its child. `SUPERVISED` is set for that child, so that it
     // does not become a supervisor too.
-    if (arguments.container || std::process::id() == 1) && std::env::var_os(SUPERVISED).is_none() {
-        return container::supervise(&loaded.config, || {
-            source.can_fall_back() || config_check::is_valid(&loaded.config)
-        })
-        .map_or_else(
-            |error| {
-                telemetry::print_error(format!("pgctl-agent: could not supervise the agent: {error}"));
-                ExitCode::FAILURE
-            },
-            ExitCode::from,
-        );
+    let is_in_container = arguments.container || std::process::id() == 1;
+    if is_in_container && std::env::var_os(SUPERVISED).is_none() {
+        return supervise(&source, &loaded);
     }
+    run_and_report(&arguments, &source, loaded)
+}
+
+fn run_subcommand(command: &Command) -> ExitCode {
+    let result = match command {
+        Command::Guard(arguments) => arguments
+            .run()
+            .map_err(|error| format!("pgctl-agent guard: {error:#}")),
+        Command::CheckRepositories(check) => check.run().map_err(|error| error.to_string()),
+        Command::Standalone { config } => standalone::begin(config).map_err(|error| format!("{error:#}")),
+    };
+    exit_code_of(result)
+}
+
+/// Checks the configuration. If it is valid, has the agent `reload_pid` apply it, or else prints its summary.
+fn check_configuration(source: &Source, loaded: &Loaded, reload_pid: Option<i32>) -> ExitCode {
+    if let Some(why) = source.obstacle(&loaded.config) {
+        return config_error(why);
+    }
+    if !config_check::is_valid(&loaded.config) {
+        return ExitCode::from(ConfigError::EXIT_CODE);
+    }
+    match reload_pid {
+        Some(pid) => {
+            let reloaded = reload::request(&loaded.config.node.state_dir, pid);
+            exit_code_of(reloaded.map_err(|error| format!("{error:#}")))
+        }
+        None => print(&format!("{}\n", loaded.summary())),
+    }
+}
+
+/// Runs as the init process of a container, with the agent as a child.
+fn supervise(source: &Source, loaded: &Loaded) -> ExitCode {
+    let can_start = || source.can_fall_back() || config_check::is_valid(&loaded.config);
+    match container::supervise(&loaded.config, can_start) {
+        Ok(code) => ExitCode::from(code),
+        Err(error) => {
+            telemetry::print_error(format!("pgctl-agent: could not supervise the agent: {error}"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Runs the agent, and reports the configuration's warnings and the error that ends the agent.
+fn run_and_report(arguments: &Arguments, source: &Source, loaded: Loaded) -> ExitCode {
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
@@ -151,7 +165,7 @@ fn main() -> ExitCode {
             rejection.why
         );
     }
-    match run(&source, arguments.beside, loaded) {
+    match run(source, arguments.beside, loaded) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
@@ -199,16 +213,7 @@ fn run(source: &Source, is_beside: bool, mut loaded: Loaded) -> anyhow::Result<(
 fn execute_again(start_error: Option<String>) -> anyhow::Error {
     notify::feed_watchdog();
     let mut argv = std::env::args_os();
-    // Executing the real path preserves the process name, which `/proc/self/exe` would change. A package upgrade may have
-    // replaced the file.
-    let replaced = |path: PathBuf| path.to_str()?.strip_suffix(" (deleted)").map(PathBuf::from);
-    let program = std::env::current_exe()
-        .ok()
-        .map(|path| replaced(path.clone()).unwrap_or(path));
-    let program = program
-        .filter(|path| path.exists())
-        .unwrap_or_else(|| "/proc/self/exe".into());
-    let mut command = std::process::Command::new(program);
+    let mut command = std::process::Command::new(own_program());
     command
         .env_remove(START_ERROR_VARIABLE)
         .envs(start_error.map(|error| (START_ERROR_VARIABLE, error)));
@@ -216,9 +221,38 @@ fn execute_again(start_error: Option<String>) -> anyhow::Error {
     anyhow::Error::new(error).context("could not restart the agent")
 }
 
-fn exit_code_of(result: anyhow::Result<()>) -> ExitCode {
-    let result = result.map_err(|error| telemetry::print_error(format!("{error:#}")));
-    result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+/// Returns the path of this program. Executing the real path preserves the process name, which `/proc/self/exe` would
+/// change.
+fn own_program() -> PathBuf {
+    if let Ok(path) = std::env::current_exe() {
+        // The kernel appends this suffix if a package upgrade has replaced the file.
+        let replacement = path
+            .to_str()
+            .and_then(|text| text.strip_suffix(" (deleted)"))
+            .map(PathBuf::from);
+        let path = replacement.unwrap_or(path);
+        if path.exists() {
+            return path;
+        }
+    }
+    "/proc/self/exe".into()
+}
+
+/// Prints the error message, if there is one, and returns the matching exit code.
+fn exit_code_of(result: Result<(), String>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(message) => {
+            telemetry::print_error(message);
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Prints `why`, and returns the exit code for an invalid configuration.
+fn config_error(why: impl Display) -> ExitCode {
+    telemetry::print_error(why);
+    ExitCode::from(ConfigError::EXIT_CODE)
 }
 
 /// Writes to standard output. A broken pipe is not an error, because a reader such as `head` may exit early.

@@ -25,7 +25,7 @@ pub struct Source {
 /// Why the file is not in use.
 #[derive(Clone)]
 pub struct Rejection {
-    /// `None` if the file is unreadable.
+    /// The rejected text, or `None` if the file is unreadable.
     pub text: Option<String>,
     pub why: String,
 }
@@ -54,43 +54,38 @@ impl Source {
     /// The file is unreadable or invalid, and this machine has no member that has started with an earlier version.
     pub fn choose(path: &Path) -> Result<(Source, Loaded), ConfigError> {
         let current = Source::read(path);
-        let text = path
-            .is_file()
-            .then(|| limits::read_to_string(path).ok())
-            .flatten();
-        let Some((mut copy, last)) =
-            find_copy(path, text.as_deref()).filter(|(it, _)| Some(&it.text) != text.as_ref())
-        else {
+        let text = match path.is_file() {
+            true => limits::read_to_string(path).ok(),
+            false => None,
+        };
+        let Some(mut copy) = find_copy(path, text.as_deref()) else {
             return current;
         };
+        if text.as_ref() == Some(&copy.source.text) {
+            return current;
+        }
+        // The file has changed since the last successful start. Use it unless there is a reason to reject it.
         let why = match current {
             Err(error) => error.to_string(),
             Ok((source, loaded)) => {
-                match std::env::var(START_ERROR_VARIABLE)
-                    .ok()
-                    .or_else(|| endangers_server(&last.config, &loaded.config))
-                {
-                    Some(why) => why,
-                    None => {
-                        return Ok((
-                            Source {
-                                can_fall_back: true.into(),
-                                ..source
-                            },
-                            loaded,
-                        ));
-                    }
-                }
+                let start_error = std::env::var(START_ERROR_VARIABLE).ok();
+                let why = start_error.or_else(|| endangers_server(&copy.loaded.config, &loaded.config));
+                let Some(why) = why else {
+                    source.can_fall_back.store(true, Ordering::Relaxed);
+                    return Ok((source, loaded));
+                };
+                why
             }
         };
-        copy.rejection = Some(Rejection { text, why });
-        Ok((copy, last))
+        copy.source.rejection = Some(Rejection { text, why });
+        Ok((copy.source, copy.loaded))
     }
 
     /// Returns why a start would prefer the copy to this text, which is that of the file.
     #[must_use]
     pub fn obstacle(&self, config: &NodeConfig) -> Option<String> {
-        endangers_server(&find_copy(&self.path, Some(&self.text))?.1.config, config)
+        let copy = find_copy(&self.path, Some(&self.text))?;
+        endangers_server(&copy.loaded.config, config)
     }
 
     /// Parses the text again, with what the state directory overrides now.
@@ -130,56 +125,63 @@ impl Source {
     }
 }
 
+/// Returns the first line of the copy of the file at `path`.
 fn header(path: &Path) -> String {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     format!("# The last valid version of {path:?}\n")
 }
 
+/// Returns the state directory that systemd has created for the agent's unit, if any.
 fn unit_state_dir() -> Option<PathBuf> {
     std::env::split_paths(&std::env::var_os("STATE_DIRECTORY")?).next()
 }
 
+/// The last configuration that the agent has started with.
+struct ValidCopy {
+    source: Source,
+    loaded: Loaded,
+}
+
 /// Finds the copy of the file at `path`, whose invalid `text` may still name the state directory.
-fn find_copy(path: &Path, text: Option<&str>) -> Option<(Source, Loaded)> {
+fn find_copy(path: &Path, text: Option<&str>) -> Option<ValidCopy> {
+    let mut state_dirs = Vec::new();
+    state_dirs.extend(std::env::var_os("PGCTL_NODE__STATE_DIR").map(PathBuf::from));
     let named = guess_state_dirs(text.unwrap_or_default());
-    let overridden = std::env::var_os("PGCTL_NODE__STATE_DIR").map(PathBuf::from);
-    let directories = overridden
-        .into_iter()
-        .chain(named.into_iter().map(Path::to_path_buf));
-    directories
-        .chain(unit_state_dir())
-        .chain([PathBuf::from(defaults::STATE_DIR)])
-        .find_map(|dir| {
-            let text = limits::read_to_string(dir.join(COPY_FILE))
-                .ok()?
-                .strip_prefix(&header(path))?
-                .to_owned();
-            let source = Source {
-                path: path.to_owned(),
-                text,
-                rejection: None,
-                can_fall_back: false.into(),
-            };
-            // Without its identity, the node would start as a new one.
-            let loaded = source
-                .load()
-                .ok()
-                .filter(|it| it.config.node.state_dir.join(IDENTITY_FILE).exists())?;
-            Some((source, loaded))
-        })
+    state_dirs.extend(named.into_iter().map(Path::to_path_buf));
+    state_dirs.extend(unit_state_dir());
+    state_dirs.push(PathBuf::from(defaults::STATE_DIR));
+    state_dirs.iter().find_map(|dir| load_copy(path, dir))
+}
+
+/// Loads the copy in `state_dir`, if it is a usable copy of the file at `path`.
+fn load_copy(path: &Path, state_dir: &Path) -> Option<ValidCopy> {
+    let content = limits::read_to_string(state_dir.join(COPY_FILE)).ok()?;
+    let source = Source {
+        path: path.to_owned(),
+        text: content.strip_prefix(&header(path))?.to_owned(),
+        rejection: None,
+        can_fall_back: false.into(),
+    };
+    let loaded = source.load().ok()?;
+    // Without its identity, the node would start as a new one.
+    let has_identity = loaded.config.node.state_dir.join(IDENTITY_FILE).exists();
+    has_identity.then_some(ValidCopy { source, loaded })
 }
 
 /// Returns why the server of `old` could not continue with `new`.
 fn endangers_server(old: &NodeConfig, new: &NodeConfig) -> Option<String> {
-    abandons_server(old, new).or_else(|| {
-        let postgres = new.postgres.as_ref().filter(|it| {
-            old.postgres
-                .as_ref()
-                .is_some_and(|old| old.socket_dir != it.socket_dir)
-        })?;
-        let instance = crate::config_check::inspect(new, postgres).ok()?;
-        Some(instance.lifecycle().check_socket_dir().err()?.to_string())
-    })
+    abandons_server(old, new).or_else(|| new_socket_dir_error(old, new))
+}
+
+/// If `new` changes the server's socket directory, returns why that directory is unusable.
+fn new_socket_dir_error(old: &NodeConfig, new: &NodeConfig) -> Option<String> {
+    let (old_postgres, new_postgres) = (old.postgres.as_ref()?, new.postgres.as_ref()?);
+    if old_postgres.socket_dir == new_postgres.socket_dir {
+        return None;
+    }
+    let instance = crate::config_check::inspect(new, new_postgres).ok()?;
+    let error = instance.lifecycle().check_socket_dir().err()?;
+    Some(error.to_string())
 }
 
 /// Returns why `new` would leave the running server of `old` without its agent.

@@ -67,29 +67,38 @@ pub(crate) async fn answer_after_start(state_dir: PathBuf, rejection: Option<Str
     if !state_dir.join(REQUEST_FILE).exists() {
         return;
     }
+    let applied = wait_until_applied(&targets).await;
+    let result = match rejection {
+        Some(why) => Err(format!("keeping the current node configuration: {why}")),
+        None => applied,
+    };
+    answer(&state_dir, &result);
+}
+
+/// Waits until the server has the new settings. Until `CONTACT_TIMEOUT`, also waits for contact with the cluster.
+async fn wait_until_applied(targets: &StopTargets) -> Result<(), String> {
     let started = Instant::now();
-    let result = loop {
-        let node = targets.node.get();
-        let has_contact = node.is_some_and(|node| node.has_resumed());
-        let is_patient = started.elapsed() < CONTACT_TIMEOUT;
-        let is_applied = node.map_or(!is_patient, |node| node.has_applied_settings());
-        if is_applied && (has_contact || !is_patient) {
-            break Ok(());
+    loop {
+        let is_contact_overdue = started.elapsed() >= CONTACT_TIMEOUT;
+        let is_done = match targets.node.get() {
+            Some(node) => {
+                let has_contact = node.has_resumed();
+                node.has_applied_settings() && (has_contact || is_contact_overdue)
+            }
+            // The node has not joined its cluster yet.
+            None => is_contact_overdue,
+        };
+        if is_done {
+            return Ok(());
         }
         if started.elapsed() > APPLY_TIMEOUT {
-            break Err(
+            return Err(
                 "the agent has the new configuration, but its server does not; see \"pgctl explain\""
                     .to_owned(),
             );
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-    };
-    answer(
-        &state_dir,
-        &rejection.map_or(result, |why| {
-            Err(format!("keeping the current node configuration: {why}"))
-        }),
-    );
+    }
 }
 
 /// What a SIGHUP leads to.
@@ -101,6 +110,7 @@ pub(crate) enum Change {
 
 /// Compares the file at `path` with the `text` and the `config` that are in use.
 pub(crate) fn find_change(path: &Path, text: &str, config: &NodeConfig) -> Result<Change, String> {
+    // A pipe or a device cannot be read again.
     if !path.is_file() && path.exists() {
         return Ok(Change::None);
     }
@@ -109,14 +119,14 @@ pub(crate) fn find_change(path: &Path, text: &str, config: &NodeConfig) -> Resul
     if source.text == text {
         return Ok(Change::None);
     }
-    if let Some(why) = source
-        .obstacle(&new.config)
-        .filter(|_| fixed_key_that_differs(config, &new.config).is_none())
+    let fixed_key = fixed_key_that_differs(config, &new.config);
+    if let Some(why) = source.obstacle(&new.config)
+        && fixed_key.is_none()
     {
         return Err(keeping(why));
     }
     crate::credentials::trust(&new.config.security).map_err(|error| keeping(format!("{error:#}")))?;
-    match fixed_key_that_differs(config, &new.config) {
+    match fixed_key {
         Some(key) => Err(format!(
             "the node configuration has changed; restart the agent to apply it, because of {key}"
         )),

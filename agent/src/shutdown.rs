@@ -39,6 +39,7 @@ impl StopTargets {
         let _ = self.new_agent.get().map(|requests| requests.send(request));
     }
 
+    /// Stops the new cluster's agent, if there is one, and then the server.
     async fn stop(&self, why: &str) {
         let (done, is_done) = oneshot::channel();
         self.send_to_new_agent(NewAgentRequest::Shutdown(done));
@@ -149,7 +150,7 @@ pub fn on_signal(
     };
     tokio::spawn(async move {
         // Wait for a reason to exit. `None` means that only the agent exits, and the server keeps running.
-        let mut server_stop_reason = tokio::select! {
+        let server_stop_reason = tokio::select! {
             _ = terminate.recv() => None,
             _ = interrupt.recv() => None,
             _ = shutdown.recv() => Some("its container or its agent was being stopped"),
@@ -157,32 +158,7 @@ pub fn on_signal(
             () = RESTART_REQUEST.notified() => restart(),
             stops_server = wait_for_stdin_eof(trigger) => stops_server.then_some("the old cluster's agent was stopping this node"),
         };
-        if let Ok(true) = tokio::task::spawn_blocking(service_manager::is_host_shutting_down).await {
-            server_stop_reason = Some("its machine was shutting down");
-        }
-        if let Some(server_stop_reason) = server_stop_reason {
-            IS_RESTARTING.store(false, Ordering::SeqCst);
-            tracing::info!(
-                why = server_stop_reason,
-                "stopping PostgreSQL, after a switchover if it is the primary"
-            );
-            tokio::select! {
-                () = targets.stop(server_stop_reason) => {}
-                never = notify::extend_stop_timeout() => match never {},
-            }
-        } else {
-            if !is_restarting() {
-                tracing::info!(
-                    "received stop request; PostgreSQL keeps running (a primary only until its lease expires)"
-                );
-            }
-            // The agent of a primary may be restarting, so ask the other nodes to wait for it.
-            if let Some(node) = targets.node.get().filter(|node| node.lease.status().valid())
-                && let Ok(false) = tokio::task::spawn_blocking(service_manager::is_service_stopping).await
-            {
-                node.lease.prepare_restart().await;
-            }
-        }
+        prepare_exit(&targets, server_stop_reason).await;
         sender.send_replace(true);
         // A request to stop wins over a restart that has begun.
         tokio::select! {
@@ -192,6 +168,45 @@ pub fn on_signal(
         IS_RESTARTING.store(false, Ordering::SeqCst);
     });
     Ok(receiver)
+}
+
+/// Stops the server if there is a `server_stop_reason` or the machine is shutting down. Otherwise leaves it running.
+async fn prepare_exit(targets: &StopTargets, server_stop_reason: Option<&'static str>) {
+    let reason = match tokio::task::spawn_blocking(service_manager::is_host_shutting_down).await {
+        Ok(true) => Some("its machine was shutting down"),
+        _ => server_stop_reason,
+    };
+    match reason {
+        Some(why) => stop_server(targets, why).await,
+        None => leave_server_running(targets).await,
+    }
+}
+
+async fn stop_server(targets: &StopTargets, why: &str) {
+    IS_RESTARTING.store(false, Ordering::SeqCst);
+    tracing::info!(
+        why,
+        "stopping PostgreSQL, after a switchover if it is the primary"
+    );
+    tokio::select! {
+        () = targets.stop(why) => {}
+        never = notify::extend_stop_timeout() => match never {},
+    }
+}
+
+async fn leave_server_running(targets: &StopTargets) {
+    if !is_restarting() {
+        tracing::info!(
+            "received stop request; PostgreSQL keeps running (a primary only until its lease expires)"
+        );
+    }
+    // The agent of a primary may be restarting, so ask the other nodes to wait for it.
+    if let Some(node) = targets.node.get()
+        && node.lease.status().valid()
+        && let Ok(false) = tokio::task::spawn_blocking(service_manager::is_service_stopping).await
+    {
+        node.lease.prepare_restart().await;
+    }
 }
 
 /// Returns whether `error` only asks the agent to execute itself again, as a member of an upgraded or recovered cluster.

@@ -19,6 +19,7 @@ use agent_ports::{Consensus, ProposeError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use proto::peer;
+use proto::peer::forward_reply::Outcome;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -147,31 +148,23 @@ impl ConsensusHandle {
         self.disk.close().await;
     }
 
-    /// Applies `change` on the Raft leader, retrying until `deadline`. After an attempt with an unknown outcome, only
+    /// Applies `change` on the Raft leader, retrying for `timeout`. After an attempt with an unknown outcome, only
     /// an idempotent change is sent again.
     async fn submit_to_leader(&self, change: Change, timeout: Duration) -> Result<Applied, ProposeError> {
         let until = Instant::now() + timeout;
         let mut last_error = "no Raft leader is known".to_owned();
-        let mut unknown_outcome: Option<String> = None;
+        let mut last_unknown: Option<String> = None;
         let mut has_attempted = false;
-        // A node announces a new address with `AnnounceMember`. Until then the leader cannot reach it, so the node may
-        // not know the leader. For that command only, retries go to each member in turn (`guesses`).
-        let is_announcement =
-            matches!(&change, Change::Propose(it) if matches!(**it, Command::AnnounceMember { .. }));
-        let members: Vec<NodeId> = match is_announcement {
-            true => self.node.view.state().members.keys().copied().collect(),
-            false => Vec::new(),
-        };
+        let mut guesses = self.leader_guesses(&change).into_iter().cycle();
         // Do not cut a removal short, because the leader would have to start it over.
         let attempt_timeout = match change {
             Change::RemoveMember { .. } => timeout,
             Change::Propose(_) | Change::AddMember { .. } => ATTEMPT_TIMEOUT,
         };
-        let mut guesses = members.into_iter().cycle();
         loop {
             let remaining = until.saturating_duration_since(Instant::now());
             if remaining.is_zero() || (has_attempted && remaining < MIN_ATTEMPT_TIME) {
-                return Err(match unknown_outcome {
+                return Err(match last_unknown {
                     Some(detail) => ProposeError::Unknown { detail },
                     None => ProposeError::NoLeader {
                         waited: timeout,
@@ -196,11 +189,24 @@ impl ConsensusHandle {
                 Err(ProposalFailure::Stopped { detail }) => return Err(ProposeError::Stopped { detail }),
                 Err(ProposalFailure::NotLeader { detail, .. }) => last_error = detail,
                 Err(ProposalFailure::Unknown { detail }) if change.is_idempotent() => {
-                    unknown_outcome = Some(detail)
+                    last_unknown = Some(detail)
                 }
                 Err(ProposalFailure::Unknown { detail }) => return Err(ProposeError::Unknown { detail }),
             }
             tokio::time::sleep(RETRY_DELAY.min(remaining)).await;
+        }
+    }
+
+    /// Returns the nodes to which retries of `change` go in turn, in place of the known leader.
+    ///
+    /// A node announces a new address with `AnnounceMember`. Until then the leader cannot reach it, so the node may not
+    /// know the leader. Any other change has no guesses.
+    fn leader_guesses(&self, change: &Change) -> Vec<NodeId> {
+        match change {
+            Change::Propose(command) if matches!(**command, Command::AnnounceMember { .. }) => {
+                self.node.view.state().members.keys().copied().collect()
+            }
+            _ => Vec::new(),
         }
     }
 
@@ -222,7 +228,6 @@ impl ConsensusHandle {
         change: &Change,
         timeout: Duration,
     ) -> Result<Applied, ProposalFailure> {
-        let not_leader = |detail: String| ProposalFailure::NotLeader { leader: None, detail };
         let Some(address) = address_of(&self.node, leader) else {
             return Err(not_leader(format!(
                 "the address of the Raft leader, node {leader}, is not known"
@@ -241,38 +246,49 @@ impl ConsensusHandle {
                 peer.forward(request).await
             })
             .await;
-        use peer::forward_reply::Outcome;
-        let unreadable = |error: wire::WireError| ProposalFailure::Unknown {
-            detail: error.to_string(),
-        };
         match reply {
-            Ok(peer::ForwardReply {
-                outcome: Some(outcome),
-                applied_index,
-            }) => match outcome {
-                Outcome::Applied(json) => {
-                    self.wait_until_applied(applied_index).await;
-                    wire::from_json(&json, "answer").map_err(unreadable)
-                }
-                Outcome::Rejected(json) => {
-                    Err(wire::from_json(&json, "refusal").map_or_else(unreadable, ProposalFailure::Rejected))
-                }
-                Outcome::NotLeader(reply_detail) => Err(not_leader(reply_detail.detail)),
-                Outcome::Unknown(detail) => Err(ProposalFailure::Unknown { detail }),
-                Outcome::Stopped(detail) => Err(not_leader(detail)),
-            },
-            Ok(peer::ForwardReply { outcome: None, .. }) => Err(ProposalFailure::Unknown {
-                detail: format!("unrecognized response from node {leader}"),
-            }),
+            Ok(reply) => self.read_forward_reply(leader, reply).await,
             Err(error @ (CallError::Unreachable { .. } | CallError::Refused { .. })) => {
                 Err(not_leader(error.to_string()))
             }
             Err(error @ (CallError::Timeout { .. } | CallError::Broken { .. })) => {
-                Err(ProposalFailure::Unknown {
-                    detail: error.to_string(),
-                })
+                Err(unknown_outcome(error))
             }
         }
+    }
+
+    /// Decodes the reply of `leader`. After a success, first waits briefly for the local state to include the change.
+    async fn read_forward_reply(
+        &self,
+        leader: NodeId,
+        reply: peer::ForwardReply,
+    ) -> Result<Applied, ProposalFailure> {
+        match reply.outcome {
+            Some(Outcome::Applied(json)) => {
+                self.wait_until_applied(reply.applied_index).await;
+                wire::from_json(&json, "answer").map_err(unknown_outcome)
+            }
+            Some(Outcome::Rejected(json)) => {
+                let rejected = wire::from_json(&json, "refusal").map_err(unknown_outcome)?;
+                Err(ProposalFailure::Rejected(rejected))
+            }
+            Some(Outcome::NotLeader(redirect)) => Err(not_leader(redirect.detail)),
+            Some(Outcome::Stopped(detail)) => Err(not_leader(detail)),
+            Some(Outcome::Unknown(detail)) => Err(ProposalFailure::Unknown { detail }),
+            None => Err(unknown_outcome(format!(
+                "unrecognized response from node {leader}"
+            ))),
+        }
+    }
+}
+
+fn not_leader(detail: String) -> ProposalFailure {
+    ProposalFailure::NotLeader { leader: None, detail }
+}
+
+fn unknown_outcome(cause: impl ToString) -> ProposalFailure {
+    ProposalFailure::Unknown {
+        detail: cause.to_string(),
     }
 }
 

@@ -10,11 +10,12 @@ use super::context::RpcContext;
 use super::membership::{best_successor_among, change, greet, hello};
 use super::node::{Node, ProposalFailure, wall_time};
 use super::recovery;
-use agent_core::cluster::{Applied, ClusterState, Command, Membership, RemovalStep};
+use super::types::RaftTypes;
+use agent_core::cluster::{Applied, ClusterState, Command, Member, Membership, RemovalStep};
 use agent_core::ids::{NodeId, RequestId};
 use agent_ports::durable;
 use futures::future::join_all;
-use openraft::ChangeMembers;
+use openraft::{ChangeMembers, RaftMetrics};
 use proto::peer::HelloReply;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -62,10 +63,7 @@ pub(super) async fn revoke_vote_then_propose(
     let expires_at = Instant::now() + time_limit;
     let _membership_lock = tokio::time::timeout(time_limit, node.membership.lock())
         .await
-        .map_err(|_| ProposalFailure::NotLeader {
-            leader: Some(node.id()),
-            detail: "another membership change is in progress".to_owned(),
-        })?;
+        .map_err(|_| another_change_in_progress(node))?;
     require_leadership(node)?;
     let initial_state = node.view.state();
     let responding = responding(node, &initial_state).await;
@@ -78,15 +76,8 @@ pub(super) async fn revoke_vote_then_propose(
             .clone()
             .apply(&command)
             .map_err(ProposalFailure::Rejected)?;
-        // Raft's membership is still changing if its latest entry is not applied, or if it is a joint configuration,
-        // which has both the old and the new set of voters.
-        let group = &metrics.membership_config;
-        let is_applied = *group.log_id() <= metrics.last_applied;
-        if !is_applied || group.membership().get_joint_config().len() > 1 {
-            return Err(ProposalFailure::NotLeader {
-                leader: Some(node.id()),
-                detail: "another membership change is in progress".to_owned(),
-            });
+        if is_membership_changing(&metrics) {
+            return Err(another_change_in_progress(node));
         }
         let step = state.next_removal_step(leaving, &responding);
         match step.map_err(ProposalFailure::Rejected)? {
@@ -100,14 +91,7 @@ pub(super) async fn revoke_vote_then_propose(
             }
             // The primary has yet to renew its lease with the remaining voters. Give up when time runs out.
             RemovalStep::AwaitLease if Instant::now() + REPLY_MARGIN >= expires_at => {
-                return Err(ProposalFailure::conflict(
-                    "voters-unsettled",
-                    format!(
-                        "could not remove node \"{}\": the primary did not renew its lease with the remaining \
-                         voters; the node is still a member, so keep its agent running and run \"pgctl explain\"",
-                        state.name_of(leaving)
-                    ),
-                ));
+                return Err(lease_not_renewed(&state.name_of(leaving)));
             }
             RemovalStep::AwaitLease => require_leadership(node)?,
             RemovalStep::Delete => break,
@@ -115,24 +99,49 @@ pub(super) async fn revoke_vote_then_propose(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let applied = node.propose_here(command, time_limit).await?;
-    if let Some(member) = initial_state
-        .members
-        .get(&leaving)
-        .filter(|_| responding.contains(&leaving))
+    if let Some(member) = initial_state.members.get(&leaving)
+        && responding.contains(&leaving)
     {
-        // Wait until the removed node has learned of its removal. It receives the log as a learner for as long as the
-        // membership lock is held. Older agents report no members, so they are not waited for.
-        let notified = async {
-            while let Some(reply) = hello(node, member).await
-                && reply.member_ids.contains(&leaving.0)
-            {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
         let remaining = expires_at.saturating_duration_since(Instant::now() + REPLY_MARGIN);
+        let notified = wait_until_notified(node, leaving, member);
         drop(tokio::time::timeout(NOTIFY_TIMEOUT.min(remaining), notified).await);
     }
     Ok(applied)
+}
+
+/// Waits until the node `removed` has learned of its removal. It receives the log as a learner for as long as the
+/// membership lock is held. Older agents report no members, so they are not waited for.
+async fn wait_until_notified(node: &Node, removed: NodeId, member: &Member) {
+    while let Some(reply) = hello(node, member).await
+        && reply.member_ids.contains(&removed.0)
+    {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns whether Raft's latest membership is not applied yet, or is a joint configuration, which has both the old and
+/// the new set of voters.
+fn is_membership_changing(metrics: &RaftMetrics<RaftTypes>) -> bool {
+    let group = &metrics.membership_config;
+    let is_applied = *group.log_id() <= metrics.last_applied;
+    !is_applied || group.membership().get_joint_config().len() > 1
+}
+
+fn another_change_in_progress(node: &Node) -> ProposalFailure {
+    ProposalFailure::NotLeader {
+        leader: Some(node.id()),
+        detail: "another membership change is in progress".to_owned(),
+    }
+}
+
+fn lease_not_renewed(name: &str) -> ProposalFailure {
+    ProposalFailure::conflict(
+        "voters-unsettled",
+        format!(
+            "could not remove node \"{name}\": the primary did not renew its lease with the remaining \
+             voters; the node is still a member, so keep its agent running and run \"pgctl explain\""
+        ),
+    )
 }
 
 fn require_leadership(node: &Node) -> Result<(), ProposalFailure> {

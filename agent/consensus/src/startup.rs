@@ -14,7 +14,7 @@ use super::join;
 use super::membership;
 use super::network::Network;
 use super::node::Node;
-use super::raft_timing::{self, Launcher};
+use super::raft_timing::{self, Launcher, TimingUpdater};
 use super::recovery;
 use super::removal;
 use super::rpc::RaftRpc;
@@ -152,13 +152,7 @@ impl ConsensusStartup {
         reporter.spawn(log_wait_reasons(self.context.watch_wait_reasons()));
 
         let identity = join::obtain_identity(&self.context).await?;
-        // Unless `config.timing` fixes them, Raft's timeouts follow the timing of the PostgreSQL primary's lease. That
-        // comes from the stored state, or else from the configured initial settings.
-        let stored_state = raft_timing::stored_state(&self.view, &self.store.content());
-        let lease_timing = stored_state.map(|state| state.settings.timing);
-        let timing_from_lease =
-            RaftTiming::for_lease(&lease_timing.unwrap_or(self.context.config.settings.timing));
-        let timing = self.context.config.timing.unwrap_or(timing_from_lease);
+        let timing = self.initial_timing();
         // The initial membership is the very first write, so an empty log means that the bootstrap is unfinished.
         let must_bootstrap =
             identity.founder && self.store.content().is_fresh() && self.view.applied_index() == 0;
@@ -168,8 +162,38 @@ impl ConsensusStartup {
         }
         self.context.set_wait_reasons(Vec::new());
 
-        // Start Raft, and assemble the node around it.
-        let (store_jobs, disk) = (self.store.jobs(), self.store.health());
+        let (context, store_jobs) = (Arc::clone(&self.context), self.store.jobs());
+        let (node, timing) = self.start_node(&identity, timing).await?;
+        if must_bootstrap {
+            initialize(&node, &identity).await?;
+        }
+        // Start the background tasks.
+        let (health, watch) = watch::channel(RaftHealth::Running);
+        tokio::spawn(membership::reconcile_loop(Arc::clone(&node)));
+        tokio::spawn(removal::watch_own_membership(
+            Arc::clone(&node),
+            Arc::clone(&context),
+        ));
+        tokio::spawn(supervisor::supervise(Arc::clone(&node), timing, health));
+        Ok(ConsensusHandle::new(context, node, store_jobs, watch))
+    }
+
+    /// Returns Raft's timeouts. Unless `config.timing` fixes them, they follow the timing of the PostgreSQL primary's
+    /// lease. That comes from the stored state, or else from the configured initial settings.
+    fn initial_timing(&self) -> RaftTiming {
+        let config = &self.context.config;
+        let stored_state = raft_timing::stored_state(&self.view, &self.store.content());
+        let lease_timing = stored_state.map_or(config.settings.timing, |state| state.settings.timing);
+        config.timing.unwrap_or(RaftTiming::for_lease(&lease_timing))
+    }
+
+    /// Starts Raft, assembles the node around it, and publishes that to the request handlers.
+    async fn start_node(
+        self,
+        identity: &Arc<Identity>,
+        timing: RaftTiming,
+    ) -> Result<(Arc<Node>, TimingUpdater), StartError> {
+        let disk = self.store.health();
         let channels = self.context.channels.clone();
         let network = Network::new(
             identity.cluster_id.clone(),
@@ -186,7 +210,7 @@ impl ConsensusStartup {
         };
         let (instance, timing) = launcher.start(timing, self.machine).await?;
         let node = Arc::new(Node {
-            identity: Arc::clone(&identity),
+            identity: Arc::clone(identity),
             cluster_name: self.context.config.cluster_name.clone(),
             settings: self.context.config.settings.clone(),
             // These three options apply only if this node bootstraps the cluster: whether it initially rejects clients,
@@ -208,17 +232,7 @@ impl ConsensusStartup {
             // Set later to the source of this agent's observations of the other members.
             sightings: OnceLock::new(),
         });
-        let node = self.context.set_node(node);
-        if must_bootstrap {
-            initialize(&node, &identity).await?;
-        }
-        // Start the background tasks.
-        let (health, watch) = watch::channel(RaftHealth::Running);
-        tokio::spawn(membership::reconcile_loop(Arc::clone(&node)));
-        let context = Arc::clone(&self.context);
-        tokio::spawn(removal::watch_own_membership(Arc::clone(&node), context));
-        tokio::spawn(supervisor::supervise(Arc::clone(&node), timing, health));
-        Ok(ConsensusHandle::new(self.context, node, store_jobs, watch))
+        Ok((self.context.set_node(node), timing))
     }
 }
 

@@ -50,75 +50,89 @@ const MOVE_OFF_PRIMARY_INTERVAL: Duration = Duration::from_secs(60);
 /// Checks Raft periodically and publishes the result in `health`. Each round also applies changed Raft timeouts and
 /// transfers leadership if needed. Runs until Raft has stopped, which is its last report.
 pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health: watch::Sender<RaftHealth>) {
-    let mut last_slow_disk_transfer: Option<Instant> = None;
+    let mut transfers = LeadershipTransfers::default();
     let mut last_response = Instant::now();
-    let mut last_move_off_primary: Option<Instant> = None;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        if let Some(detail) = node.stopped() {
-            report_stopped(&node, &health, detail);
-            return;
+        if let Err(detail) = probe_core(&node, &health, &mut last_response).await {
+            return report_stopped(&node, &health, detail);
         }
-        if metrics_are_closed(&node) {
-            report_stopped(&node, &health, "the Raft task exited unexpectedly".to_owned());
-            return;
-        }
-        // Probe the core with a request that does nothing.
-        match tokio::time::timeout(PROBE_TIMEOUT, node.raft().with_raft_state(|_| ())).await {
-            Ok(Ok(())) => {
-                last_response = Instant::now();
-                if health.send_replace(RaftHealth::Running) != RaftHealth::Running {
-                    tracing::info!("Raft is responding again");
-                }
-            }
-            Ok(Err(fatal)) => {
-                report_stopped(
-                    &node,
-                    &health,
-                    node.stopped().unwrap_or_else(|| fatal.to_string()),
-                );
-                return;
-            }
-            // The core waits for some writes, such as a vote. It is not hung while the writer repeats one.
-            Err(_) if node.disk.write_error().is_some() => last_response = Instant::now(),
-            Err(_) => {
-                let since = last_response.elapsed();
-                tracing::warn!(
-                    since = %HumanDuration(since), disk_busy_for = %HumanDuration(node.disk.pending()),
-                    "Raft is not responding"
-                );
-                health.send_replace(RaftHealth::Silent { since });
-            }
-        }
-        // If Raft's timeouts are due to change, restart it with the new ones. That needs a responsive core and disk.
         // The slowest write is either the one in progress or the slowest one since the last round.
         let slowest_write = node.disk.pending().max(node.disk.take_slowest());
+        // If Raft's timeouts are due to change, restart it with the new ones. That needs a responsive core and disk.
         let is_responsive = slowest_write < SLOW_WRITE_THRESHOLD && *health.borrow() == RaftHealth::Running;
         if is_responsive && let Some(new_timeouts) = timing.due(&node).await {
             timing = match tokio::time::timeout(RESTART_TIMEOUT, timing.restart(&node, new_timeouts)).await {
                 Ok(Ok(timing)) => timing,
                 Ok(Err(error)) => return report_stopped(&node, &health, error.to_string()),
                 Err(_) => {
-                    return report_stopped(
-                        &node,
-                        &health,
-                        format!("Raft did not restart within {}", HumanDuration(RESTART_TIMEOUT)),
-                    );
+                    let detail = format!("Raft did not restart within {}", HumanDuration(RESTART_TIMEOUT));
+                    return report_stopped(&node, &health, detail);
                 }
             };
         }
-        // Transfer leadership if this node's disk is slow or, failing that, if this node is the primary. Both kinds of
-        // transfer are rate-limited.
-        let transferred_recently = last_slow_disk_transfer.is_some_and(|at| at.elapsed() < TRANSFER_INTERVAL);
-        if slowest_write > SLOW_WRITE_THRESHOLD
-            && !transferred_recently
-            && transfer_for_slow_disk(&node, slowest_write).await
-        {
-            last_slow_disk_transfer = Some(Instant::now());
-        } else if last_move_off_primary.is_none_or(|at| at.elapsed() > MOVE_OFF_PRIMARY_INTERVAL)
-            && move_leadership_off_primary(&node).await
-        {
-            last_move_off_primary = Some(Instant::now());
+        transfers.transfer_if_needed(&node, slowest_write).await;
+    }
+}
+
+/// Probes the core with a request that does nothing, and publishes whether it responds. Fails with the reason if Raft
+/// has stopped.
+async fn probe_core(
+    node: &Node,
+    health: &watch::Sender<RaftHealth>,
+    last_response: &mut Instant,
+) -> Result<(), String> {
+    if let Some(detail) = node.stopped() {
+        return Err(detail);
+    }
+    if metrics_are_closed(node) {
+        return Err("the Raft task exited unexpectedly".to_owned());
+    }
+    match tokio::time::timeout(PROBE_TIMEOUT, node.raft().with_raft_state(|_| ())).await {
+        Ok(Ok(())) => {
+            *last_response = Instant::now();
+            if health.send_replace(RaftHealth::Running) != RaftHealth::Running {
+                tracing::info!("Raft is responding again");
+            }
+        }
+        Ok(Err(fatal)) => return Err(node.stopped().unwrap_or_else(|| fatal.to_string())),
+        // The core waits for some writes, such as a vote. It is not hung while the writer repeats one.
+        Err(_) if node.disk.write_error().is_some() => *last_response = Instant::now(),
+        Err(_) => {
+            let since = last_response.elapsed();
+            tracing::warn!(
+                since = %HumanDuration(since), disk_busy_for = %HumanDuration(node.disk.pending()),
+                "Raft is not responding"
+            );
+            health.send_replace(RaftHealth::Silent { since });
+        }
+    }
+    Ok(())
+}
+
+/// When leadership was last transferred for each of the two reasons. Both are rate-limited.
+#[derive(Default)]
+struct LeadershipTransfers {
+    for_slow_disk: Option<Instant>,
+    off_primary: Option<Instant>,
+}
+
+impl LeadershipTransfers {
+    /// Transfers leadership if this node's disk is slow or, failing that, if this node is the primary.
+    async fn transfer_if_needed(&mut self, node: &Node, slowest_write: Duration) {
+        let is_due = self
+            .for_slow_disk
+            .is_none_or(|at| at.elapsed() >= TRANSFER_INTERVAL);
+        let is_slow = slowest_write > SLOW_WRITE_THRESHOLD;
+        if is_due && is_slow && transfer_for_slow_disk(node, slowest_write).await {
+            self.for_slow_disk = Some(Instant::now());
+            return;
+        }
+        let is_due = self
+            .off_primary
+            .is_none_or(|at| at.elapsed() > MOVE_OFF_PRIMARY_INTERVAL);
+        if is_due && move_leadership_off_primary(node).await {
+            self.off_primary = Some(Instant::now());
         }
     }
 }

@@ -191,19 +191,11 @@ impl Shared {
             match outcome {
                 Ok(outcome) => {
                     let took = request.at.map(|at| at.elapsed()).unwrap_or_default();
-                    let took_text = format!("{took:.1?}");
                     if may_finish {
-                        tracing::info!(%epoch, took = %took_text, "the server was shut down");
+                        let took = format!("{took:.1?}");
+                        tracing::info!(%epoch, %took, "the server was shut down");
                     } else {
-                        // The log field `powerless` is the time from the request until no process could run anymore.
-                        let (processes, powerless) = (outcome.processes, queued_for + outcome.harmless_after);
-                        let powerless = format!("{powerless:.1?}");
-                        // Fencing a stopped server is routine.
-                        if processes == 0 {
-                            tracing::info!(%epoch, processes, %powerless, took = %took_text, "the server was fenced");
-                        } else {
-                            tracing::warn!(%epoch, processes, %powerless, took = %took_text, "the server was fenced");
-                        }
+                        log_kill(epoch, outcome, queued_for, took);
                     }
                     // Keep the request time only if another request has arrived meanwhile.
                     let mut newest = self.lock();
@@ -238,6 +230,20 @@ impl Shared {
             }
             request = self.wake.wait(request).unwrap_or_else(PoisonError::into_inner);
         }
+    }
+}
+
+/// Logs a successful kill, whose request waited for `queued_for` and was completed after `took`.
+fn log_kill(epoch: Epoch, outcome: KillOutcome, queued_for: Duration, took: Duration) {
+    let processes = outcome.processes;
+    // The log field `powerless` is the time from the request until no process could run anymore.
+    let powerless = format!("{:.1?}", queued_for + outcome.harmless_after);
+    let took = format!("{took:.1?}");
+    // Fencing a stopped server is routine.
+    if processes == 0 {
+        tracing::info!(%epoch, processes, %powerless, %took, "the server was fenced");
+    } else {
+        tracing::warn!(%epoch, processes, %powerless, %took, "the server was fenced");
     }
 }
 

@@ -3,8 +3,9 @@
 //! Requests are answered from a snapshot that the node publishes. Until the first one, the server uses an empty
 //! snapshot, in which this node is not the primary and accepts no writes (`client_gate_open`).
 
-use super::{Clock, HttpServer, OptionalTlsAcceptor};
+use crate::driver::Clock;
 use agent_api::http::HttpLimits;
+use agent_api::http::HttpServer;
 use agent_config::NodeConfig;
 use agent_core::cluster::ClusterState;
 use agent_health::{HealthSnapshot, RequestTime};
@@ -12,6 +13,7 @@ use anyhow::Context;
 use std::net::TcpListener;
 use std::sync::Arc;
 use tokio::sync::watch;
+use trust::OptionalTlsAcceptor;
 
 /// Starts serving on `listener`. Returns the sender through which new snapshots are published, and the running server.
 pub(super) fn serve(

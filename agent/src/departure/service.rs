@@ -1,6 +1,10 @@
 //! The gRPC service behind `pgctl leave`, and the task that takes this node out once its cluster is leaving.
 //!
-//! The primary goes first, because it needs the others' votes for its lease until its guard has ended.
+//! To *leave* is to hand the servers back as plain PostgreSQL. A `Departure` in the Raft log assigns each server the
+//! role that it keeps. Each agent then writes a `Record` of its remaining work, and restarts as an agent that has left.
+//!
+//! The primary goes first. It needs the others' votes for its lease (its time-limited permission to accept writes)
+//! until it has ended its guard, the process that kills the server when the lease expires.
 
 use super::{Record, Work};
 use crate::driver::INITDB_MARKER;
@@ -78,28 +82,38 @@ impl DepartureService {
             if let Some(departure) = &state.departure {
                 return departure.clone();
             }
-            // An agent that has missed the log entry can no longer get it from Raft.
-            let others = state
-                .members
-                .keys()
-                .filter(|it| **it != self.node.id() && !self.node.consensus.is_in_contact());
-            for other in Vec::from_iter(others) {
-                let roles = self
-                    .ask(&state, *other)
-                    .await
-                    .and_then(|it| serde_json::from_str::<Departure>(&it.roles).ok());
-                let has_role = |it: &Departure| {
-                    self.node.server.is_none()
-                        || it.primary == self.node.id()
-                        || it.upstreams.contains_key(&self.node.id())
-                };
-                if let Some(departure) = roles.filter(has_role) {
-                    return departure;
-                }
+            if let Some(departure) = self.learn_departure_from_others(&state).await {
+                return departure;
             }
         }
     }
 
+    /// Asks the other members for the departure while there is no Raft leader. An agent that has missed the log entry
+    /// can no longer get it from Raft.
+    async fn learn_departure_from_others(&self, state: &ClusterState) -> Option<Departure> {
+        if self.node.consensus.is_in_contact() {
+            return None;
+        }
+        let me = self.node.id();
+        let others: Vec<NodeId> = state.members.keys().copied().filter(|id| *id != me).collect();
+        for other in others {
+            if let Some(status) = self.ask(state, other).await
+                && let Ok(departure) = serde_json::from_str::<Departure>(&status.roles)
+                && self.is_covered_by(&departure)
+            {
+                return Some(departure);
+            }
+        }
+        None
+    }
+
+    /// Returns whether `departure` assigns this node's server a role. A node without a server needs none.
+    fn is_covered_by(&self, departure: &Departure) -> bool {
+        let me = self.node.id();
+        self.node.server.is_none() || departure.primary == me || departure.upstreams.contains_key(&me)
+    }
+
+    /// Returns the status of `member`, if it responds and belongs to this cluster.
     async fn ask(&self, state: &ClusterState, member: NodeId) -> Option<DepartureStatus> {
         let mut client = DepartureClient::new(self.peers.channel(state, member)?);
         let status = call_with_timeout(REQUEST_TIMEOUT, client.get_departure(GetDepartureRequest {})).await;
@@ -118,24 +132,14 @@ impl DepartureService {
             work: Work::SetAside,
             data_dir: None,
         };
+        // The operation lock is held until the record is written.
         let mut operation = None;
-        if let Some((server, departure)) = self
-            .node
-            .server
-            .as_ref()
-            .zip(departure.filter(|it| !it.sets_data_aside))
+        if let Some(server) = &self.node.server
+            && let Some(departure) = departure
+            && !departure.sets_data_aside
         {
             operation = Some(server.operation_lock.lock().await);
-            let upstream = departure.upstreams.get(&me).cloned();
-            let conf = Conf {
-                slot: upstream.as_ref().map(|_| state.slot_name(me)),
-                synchronous_standby_names: match upstream {
-                    Some(_) => String::new(),
-                    None => departure.synchronous_standby_names(&state),
-                },
-                upstream,
-                ..Conf::without_upstream(&state, me)
-            };
+            let conf = final_conf(&state, departure, me);
             server
                 .instance
                 .set_credentials(crate::server_config::credentials(&state));
@@ -179,6 +183,7 @@ impl DepartureService {
         }
     }
 
+    /// Checks that the cluster can leave, and assigns the roles. `only_this_node` is `pgctl leave --node`.
     async fn plan(&self, state: &ClusterState, only_this_node: bool) -> Result<Departure, Status> {
         let refusal = |id, text: &str, hint| Err(refuse(Code::FailedPrecondition, id, text, hint));
         if self.file.predecessor.is_some() {
@@ -200,8 +205,10 @@ impl DepartureService {
         let planned = state.plan_departure(report, agent_ports::wall_time::stamp());
         let mut departure =
             planned.map_err(|it| agent_api::from_propose_error(ProposeError::Rejected(it)))?;
-        let is_own = only_this_node && self.file.config.node.state_dir.join(INITDB_MARKER).exists();
-        if let Some(server) = self.node.server.as_ref().filter(|_| is_own) {
+        // A database that this agent has created is set aside if it was never used.
+        let has_created_database =
+            only_this_node && self.file.config.node.state_dir.join(INITDB_MARKER).exists();
+        if has_created_database && let Some(server) = &self.node.server {
             let is_unused = server.instance.lifecycle().is_unused().await;
             departure.sets_data_aside = is_unused.map_err(|error| Status::unavailable(error.to_string()))?;
         }
@@ -219,6 +226,7 @@ impl departure_server::Departure for DepartureService {
         let state = self.node.consensus.state();
         let is_removed =
             self.node.consensus.membership() == Membership::Removed || state.was_removed(self.node.id());
+        // A node that was removed leaves alone, without a departure of its cluster.
         let departure = match &state.departure {
             _ if only_this_node && is_removed => None,
             Some(departure) => Some(departure.clone()),
@@ -257,6 +265,20 @@ impl departure_server::Departure for DepartureService {
     }
 }
 
+/// Returns the configuration that the server of node `me` keeps after `departure`.
+fn final_conf(state: &ClusterState, departure: &Departure, me: NodeId) -> Conf {
+    let upstream = departure.upstreams.get(&me).cloned();
+    Conf {
+        slot: upstream.as_ref().map(|_| state.slot_name(me)),
+        synchronous_standby_names: match upstream {
+            Some(_) => String::new(),
+            None => departure.synchronous_standby_names(state),
+        },
+        upstream,
+        ..Conf::without_upstream(state, me)
+    }
+}
+
 /// Lists what ends when the cluster leaves.
 fn notes(state: &ClusterState, departure: &Departure, config: &NodeConfig) -> Vec<String> {
     let primary = state
@@ -269,46 +291,40 @@ fn notes(state: &ClusterState, departure: &Departure, config: &NodeConfig) -> Ve
             "health checks on the HTTP ports: HAProxy will find no server, so point clients at {primary}"
         ),
     ];
-    let names = departure.synchronous_standby_names(state);
-    notes.extend((!departure.upstreams.is_empty()).then(|| match names.is_empty() {
-        true => "synchronous replication: a promoted standby may lack the latest commits".to_owned(),
-        false => format!("changes of the synchronous set: commits keep waiting for {names}"),
-    }));
+    if !departure.upstreams.is_empty() {
+        let names = departure.synchronous_standby_names(state);
+        notes.push(match names.is_empty() {
+            true => "synchronous replication: a promoted standby may lack the latest commits".to_owned(),
+            false => format!("changes of the synchronous set: commits keep waiting for {names}"),
+        });
+    }
+    if !state.repositories.is_empty() || !config.repositories.is_empty() {
+        notes.push(archiving_note(state, config).to_owned());
+    }
+    if config.addresses.is_some() {
+        notes.push("the virtual IP".to_owned());
+    }
+    if !config.poolers.is_empty() || !config.hooks.is_empty() {
+        notes.push("hooks and the control of PgBouncer".to_owned());
+    }
+    if !config.cluster.forward_port_offsets.is_empty() {
+        notes.push("the forwarding of the ports from before the major upgrade".to_owned());
+    }
+    if !state.logical_slots.is_empty() {
+        notes.push("the standbys' copies of logical slots, unless PostgreSQL synchronizes them".to_owned());
+    }
+    if config.security.secret_file.is_some() {
+        notes.push("the renewal of the server certificates that pgctl has issued".to_owned());
+    }
+    notes
+}
+
+fn archiving_note(state: &ClusterState, config: &NodeConfig) -> &'static str {
     let own = config.postgres.iter().map(|it| &it.parameters);
     let mut parameters = own.chain([&state.settings.postgres.parameters]);
     let keeps_command = parameters.any(|it| it.contains_key(agent_core::cluster::KEPT_ARCHIVE_COMMAND));
-    let archiving = match keeps_command {
+    match keeps_command {
         true => "backups and WAL archiving to pgctl's repositories; your archive command continues",
         false => "backups and WAL archiving; only pgctl can restore the existing backups",
-    };
-    let optional = [
-        (
-            !state.repositories.is_empty() || !config.repositories.is_empty(),
-            archiving,
-        ),
-        (config.addresses.is_some(), "the virtual IP"),
-        (
-            !config.poolers.is_empty() || !config.hooks.is_empty(),
-            "hooks and the control of PgBouncer",
-        ),
-        (
-            !config.cluster.forward_port_offsets.is_empty(),
-            "the forwarding of the ports from before the major upgrade",
-        ),
-        (
-            !state.logical_slots.is_empty(),
-            "the standbys' copies of logical slots, unless PostgreSQL synchronizes them",
-        ),
-        (
-            config.security.secret_file.is_some(),
-            "the renewal of the server certificates that pgctl has issued",
-        ),
-    ];
-    notes.extend(
-        optional
-            .iter()
-            .filter(|(applies, _)| *applies)
-            .map(|(_, text)| (*text).to_owned()),
-    );
-    notes
+    }
 }

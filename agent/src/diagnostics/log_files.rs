@@ -2,53 +2,77 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 /// Enough for the current file in two formats, the one before it, and the output of a failed start.
 const FILES: usize = 4;
 
+/// The fields that are kept: the time, process ID, severity, message, detail and hint. These are their `csvlog`
+/// columns, which are the same in all supported versions.
+const CSV_COLUMNS: [usize; 6] = [0, 3, 11, 13, 14, 15];
+/// The `jsonlog` keys of the same fields.
+const JSON_KEYS: [&str; 6] = ["timestamp", "pid", "error_severity", "message", "detail", "hint"];
+
 /// Returns the most recently written files, oldest first.
 pub(super) fn recent(data_dir: &Path) -> Vec<PathBuf> {
-    // The first is the newest of all files. The second is in the default log directory, which may be another one.
-    let known = [true, false].map(|current| os_account::server_log::newest(data_dir, |_| current));
-    let directories = known.iter().flatten().filter_map(|path| path.parent());
-    let entries = directories.flat_map(std::fs::read_dir).flatten().flatten();
-    let paths = entries.map(|entry| entry.path()).filter(|path| {
-        let ending = path.extension().and_then(|ending| ending.to_str());
-        matches!(ending, Some("log" | "csv" | "json"))
-    });
-    let with_time = |path: PathBuf| {
-        let metadata = path.metadata().ok().filter(|it| it.is_file() && it.len() > 0)?;
-        Some((metadata.modified().ok()?, path))
-    };
-    let files: BTreeSet<_> = paths
-        .chain(known.iter().flatten().cloned())
-        .filter_map(with_time)
+    let newest_of_all = os_account::server_log::newest(data_dir, |_| true);
+    // The default log directory may be another one.
+    let newest_in_default_dir = os_account::server_log::newest(data_dir, |_| false);
+    let known: Vec<PathBuf> = newest_of_all.into_iter().chain(newest_in_default_dir).collect();
+    let mut candidates: Vec<PathBuf> = known
+        .iter()
+        .filter_map(|path| path.parent())
+        .flat_map(logs_in)
         .collect();
-    let older = files.len().saturating_sub(FILES);
-    files.into_iter().skip(older).map(|(_, path)| path).collect()
+    candidates.extend(known);
+    let by_time: BTreeSet<(SystemTime, PathBuf)> = candidates
+        .into_iter()
+        .filter_map(|path| Some((last_write(&path)?, path)))
+        .collect();
+    let older = by_time.len().saturating_sub(FILES);
+    by_time.into_iter().skip(older).map(|(_, path)| path).collect()
+}
+
+/// Lists the log files in `directory`, as far as it is readable.
+fn logs_in(directory: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = std::fs::read_dir(directory) else {
+        return Vec::new();
+    };
+    let paths = entries.flatten().map(|entry| entry.path());
+    paths
+        .filter(|path| matches!(extension(path), Some("log" | "csv" | "json")))
+        .collect()
+}
+
+/// Returns when `path` was last written, or `None` if it is empty or not a regular file.
+fn last_write(path: &Path) -> Option<SystemTime> {
+    let metadata = path.metadata().ok().filter(|it| it.is_file() && it.len() > 0)?;
+    metadata.modified().ok()
+}
+
+fn extension(path: &Path) -> Option<&str> {
+    path.extension()?.to_str()
 }
 
 /// Converts `log`, the content of the file `path`. Only the first line of each message, detail and hint remains.
 pub(super) fn as_text(path: &Path, log: String) -> String {
-    match path.extension().and_then(|ending| ending.to_str()) {
-        Some("csv") => {
-            // The positions of the columns are the same in all supported versions.
-            let convert = |row: Vec<String>| entry([0, 3, 11, 13, 14, 15].map(|at| row.get(at).cloned()));
-            csv_rows(&log).into_iter().map(convert).collect()
-        }
-        Some("json") => {
-            let convert = |line| {
-                let fields: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
-                let names = ["timestamp", "pid", "error_severity", "message", "detail", "hint"];
-                entry(names.map(|name| {
-                    let value = fields.get(name)?;
-                    Some(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
-                }))
-            };
-            log.lines().map(convert).collect()
-        }
+    match extension(path) {
+        Some("csv") => csv_rows(&log).iter().map(|row| csv_entry(row)).collect(),
+        Some("json") => log.lines().map(json_entry).collect(),
         _ => log,
     }
+}
+
+fn csv_entry(row: &[String]) -> String {
+    entry(CSV_COLUMNS.map(|column| row.get(column).cloned()))
+}
+
+fn json_entry(line: &str) -> String {
+    let fields: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
+    entry(JSON_KEYS.map(|key| match fields.get(key)? {
+        serde_json::Value::String(text) => Some(text.clone()),
+        other => Some(other.to_string()),
+    }))
 }
 
 /// Formats the time, process ID, severity, message, detail and hint of one entry.
@@ -60,22 +84,30 @@ fn entry(fields: [Option<String>; 6]) -> String {
             .unwrap_or_default()
     });
     let line = |label: &str, text: &str| format!("{time} [{pid}] {label}:  {text}\n");
-    let extras = [("DETAIL", detail), ("HINT", hint)]
-        .into_iter()
-        .filter(|(_, text)| !text.is_empty());
-    line(severity, message) + &extras.map(|(label, text)| line(label, text)).collect::<String>()
+    let mut lines = line(severity, message);
+    for (label, text) in [("DETAIL", detail), ("HINT", hint)] {
+        if !text.is_empty() {
+            lines += &line(label, text);
+        }
+    }
+    lines
 }
 
+/// Splits CSV into rows of fields. A last row without a line break is incomplete, and is omitted.
 fn csv_rows(log: &str) -> Vec<Vec<String>> {
-    let (mut rows, mut row, mut field, mut is_quoted) = (Vec::new(), Vec::new(), String::new(), false);
+    let mut rows = Vec::new();
+    let mut row = Vec::new();
+    let mut field = String::new();
+    let mut is_quoted = false;
     let mut characters = log.chars().peekable();
     while let Some(c) = characters.next() {
         match c {
             '"' if is_quoted && characters.next_if_eq(&'"').is_some() => field.push(c),
             '"' => is_quoted = !is_quoted,
-            ',' | '\n' if !is_quoted => {
+            ',' if !is_quoted => row.push(std::mem::take(&mut field)),
+            '\n' if !is_quoted => {
                 row.push(std::mem::take(&mut field));
-                rows.extend((c == '\n').then(|| std::mem::take(&mut row)));
+                rows.push(std::mem::take(&mut row));
             }
             _ => field.push(c),
         }

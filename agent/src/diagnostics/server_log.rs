@@ -50,8 +50,12 @@ fn is_raised_by_function(following: &[&str]) -> bool {
         .is_some_and(|entry| entry.severity == "CONTEXT" && entry.message.ends_with(" at RAISE"))
 }
 
+/// Returns the entries of `log` that may be shared, followed by the number of omitted lines.
 pub(super) fn filter(log: &str) -> String {
-    let (mut output, mut omitted, mut explains_kept) = (String::new(), 0_u64, false);
+    let mut output = String::new();
+    let mut omitted = 0_u64;
+    // Whether a following DETAIL or HINT belongs to a message that was kept.
+    let mut explains_kept = false;
     let lines: Vec<&str> = log.lines().collect();
     for (at, line) in lines.iter().enumerate() {
         let Some(entry) = Entry::parse(line) else {

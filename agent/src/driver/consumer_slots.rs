@@ -1,4 +1,10 @@
-//! Protects the consumers of logical slots from failovers, and reports those that a failover may have affected.
+//! Protects the consumers of logical replication slots from failovers, and reports those that a failover may have
+//! affected.
+//!
+//! * The primary records the names of its slots in the cluster state (`protect`).
+//! * Each standby keeps copies of those slots (`copy_from`).
+//! * A promotion decides what happens to each copy (`plan`), and reports the damage (`report`). A slot is *lost* if the
+//!   new primary lacks it, and *exposed* if its consumer may have received commits that the failover has discarded.
 
 use super::actions::background::spawn_background;
 use super::actions::proposals::{PROPOSAL_TIMEOUT, propose_until_committed, record_event_and_wait};
@@ -24,31 +30,8 @@ pub(super) fn protect(node: &Arc<Node>, server: &ManagedServer, view: &NodeView<
         return;
     };
     let record = state.record_slots_command(present);
-    let may_change = state.pause.is_none() && state.data_members().nth(1).is_some();
-    let lacking = pg
-        .consumer_slots
-        .iter()
-        .filter(|(_, failover)| !**failover)
-        .map(|(name, _)| name);
-    // A table that has been copied cannot catch up without its slot. An upgrade copies its tables again.
-    let has_consumers = !pg.consumer_slots.is_empty() && state.upgrade.is_none();
-    let table_slots = pg
-        .slot_names
-        .iter()
-        .flatten()
-        .filter(|name| has_consumers && is_table_sync_slot(name));
-    let unsynchronized: Vec<String> = lacking
-        .chain(table_slots)
-        .filter(|_| may_change)
-        .cloned()
-        .collect();
-    let standbys = reports
-        .reports
-        .keys()
-        .filter_map(|id| reports.fresh(*id, view.now, MAX_REPORT_AGE)?.pg.as_ref());
-    let mut obstacles = standbys.flat_map(|standby| standby.missing_slots.obstacles.values());
-    let awaits_snapshot =
-        obstacles.any(|why| matches!(why, SlotObstacle::ConsumerIsBehind | SlotObstacle::Differs));
+    let unsynchronized = slots_needing_failover(state, pg);
+    let awaits_snapshot = any_standby_awaits_snapshot(view, reports);
     let (instance, task_node) = (server.instance.clone(), node.clone());
     spawn_background(node, BackgroundTask::LogicalSlots, async move {
         if let Some(command) = record {
@@ -60,6 +43,32 @@ pub(super) fn protect(node: &Arc<Node>, server: &ManagedServer, view: &NodeView<
         }
         Ok(enabled?)
     });
+}
+
+/// Returns the slots on which to enable `failover`, so that the standbys can copy them.
+fn slots_needing_failover(state: &ClusterState, pg: &PgObservation) -> Vec<String> {
+    let has_standby = state.data_members().nth(1).is_some();
+    if state.pause.is_some() || !has_standby {
+        return Vec::new();
+    }
+    let without_failover = pg.consumer_slots.iter().filter(|(_, failover)| !**failover);
+    let mut names: Vec<String> = without_failover.map(|(name, _)| name.clone()).collect();
+    // A table that has been copied cannot catch up without its slot. An upgrade copies its tables again.
+    if !pg.consumer_slots.is_empty() && state.upgrade.is_none() {
+        let all_slots = pg.slot_names.iter().flatten();
+        names.extend(all_slots.filter(|name| is_table_sync_slot(name)).cloned());
+    }
+    names
+}
+
+/// Returns whether a standby cannot complete its copy of a slot until the primary logs a snapshot of its transactions.
+fn any_standby_awaits_snapshot(view: &NodeView<'_>, reports: &ClusterView) -> bool {
+    let standbys = reports
+        .reports
+        .keys()
+        .filter_map(|id| reports.fresh(*id, view.now, MAX_REPORT_AGE)?.pg.as_ref());
+    let mut obstacles = standbys.flat_map(|standby| standby.missing_slots.obstacles.values());
+    obstacles.any(|why| matches!(why, SlotObstacle::ConsumerIsBehind | SlotObstacle::Differs))
 }
 
 /// On a new primary, removes the slots that it lacks from the record.

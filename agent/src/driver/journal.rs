@@ -27,9 +27,9 @@ pub async fn run(node: Arc<Node>, state_dir: PathBuf) {
 
 async fn follow_state(node: &Node, state_dir: PathBuf) {
     // An agent replays the log at its start. The events from before were logged by its predecessor, or by other nodes.
-    let started = agent_ports::wall_time::stamp()
-        .0
-        .saturating_sub(node.clock.uptime().as_millis().try_into().unwrap_or(0));
+    let now_ms = agent_ports::wall_time::stamp().0;
+    let uptime_ms: u64 = node.clock.uptime().as_millis().try_into().unwrap_or(0);
+    let started = now_ms.saturating_sub(uptime_ms);
     let (mut states, mut next_event) = (node.consensus.watch(), 0);
     let path = state_dir.join(LastPrimary::FILE);
     let read = |bytes: Vec<u8>| serde_json::from_slice::<LastPrimary>(&bytes).ok();
@@ -44,22 +44,23 @@ async fn follow_state(node: &Node, state_dir: PathBuf) {
             tracing::info!(event = event.kind, "{}", event.text);
         }
         next_event = state.next_event;
-        let current =
-            LastPrimary::of(&state).filter(|it| recorded.as_ref().is_none_or(|old| old.epoch <= it.epoch));
-        if let Some(current) = current.filter(|it| Some(it) != recorded.as_ref()) {
-            let (path, content) = (path.clone(), current.clone());
-            // A failure is retried with the next change. `pgctl standalone` shows the epoch that it has found.
-            if run_blocking(move || agent_ports::durable::replace(&path, &serde_json::to_vec(&content)?))
-                .await
-                .is_ok()
-            {
-                recorded = Some(current);
-            }
+        // A failure is retried with the next change. `pgctl standalone` shows the epoch that it has found.
+        if let Some(current) = LastPrimary::of(&state)
+            && recorded
+                .as_ref()
+                .is_none_or(|old| old.epoch <= current.epoch && *old != current)
+            && store_last_primary(path.clone(), current.clone()).await.is_ok()
+        {
+            recorded = Some(current);
         }
         if states.changed().await.is_err() {
             return;
         }
     }
+}
+
+async fn store_last_primary(path: PathBuf, primary: LastPrimary) -> std::io::Result<()> {
+    run_blocking(move || agent_ports::durable::replace(&path, &serde_json::to_vec(&primary)?)).await
 }
 
 async fn follow_problems(node: &Node) {
@@ -96,9 +97,11 @@ enum Change {
     Cleared(Problem),
 }
 
+/// When a problem was first and last seen.
 struct Sighting {
     first: MonoTime,
     last: MonoTime,
+    /// The problem as it was logged, once it has lasted long enough.
     logged: Option<Problem>,
 }
 
@@ -131,7 +134,9 @@ impl ProblemLog {
         self.0.retain(|_, sighting| {
             let may_remain = is_blind || now.since(sighting.last) < SETTLING_TIME;
             let remains = sighting.last == now || (sighting.logged.is_some() && may_remain);
-            changes.extend(sighting.logged.take_if(|_| !remains).map(Change::Cleared));
+            if !remains && let Some(problem) = sighting.logged.take() {
+                changes.push(Change::Cleared(problem));
+            }
             remains
         });
         changes

@@ -1,4 +1,15 @@
-//! Probes the primary from this node as a client would, and withholds its lease when [`Observer`] says so.
+//! Probes the primary from this node as a client would. If [`Observer`] concludes that the primary cannot serve, this
+//! node *withholds* the lease: it stops renewing the primary's permission to accept writes, which leads to a failover.
+//!
+//! Four loops run concurrently, and share the `Observer`:
+//!
+//! * `probe_primary` queries the primary, and sometimes logs in again or commits.
+//! * `probe_control` queries a standby, as in a control experiment: if that fails too, this node may be at fault.
+//! * `probe_link` measures the round trip to the primary.
+//! * `decide` evaluates the results together with the other nodes' reports.
+//!
+//! The control and the link are probed only while the `Observer` has *doubts* about the primary. See "A primary that
+//! cannot serve" in `docs/safety.md`.
 //!
 //! A probe of the primary has no timeout, because it would leave its backend behind. TCP's own timeout ends it if the
 //! network fails.
@@ -9,7 +20,7 @@ use agent_core::ids::NodeId;
 use agent_core::service::CommitProgress;
 use agent_core::view::{ClusterView, NodeReport};
 use agent_decide::observer::{
-    CONNECT_RETRANSMISSION, Observer, Response, control, relevant_reports, subject,
+    CONNECT_RETRANSMISSION, Observer, Probe, Response, control, relevant_reports, subject,
 };
 use agent_postgres::DEFAULT_DATABASE;
 use parking_lot::Mutex;
@@ -35,6 +46,9 @@ const PROGRESS_SQL: &str = ", pg_snapshot_xmax(pg_current_snapshot()) AS next_xi
 const PADDING_BYTES: usize = 9_216;
 /// A transaction with an ID writes a commit record, and needs no privilege. The next probe sees whether it was flushed.
 const COMMIT_SQL: &str = ", pg_current_xact_id() AS xid";
+const TOO_MANY_CONNECTIONS: &str = "53300";
+/// The SQLSTATE classes for insufficient resources, system errors and internal errors.
+const SERVER_FAULT_CLASSES: [&str; 3] = ["53", "58", "XX"];
 /// The server ends the session if this node disappears.
 const SESSION_SETTINGS: [&str; 3] = [
     "tcp_keepalives_idle=10",
@@ -48,6 +62,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let mut refused_clients = false;
     loop {
         let state = states.borrow_and_update().clone();
+        // The primary that this node must measure, if any. The measurement starts over when that changes.
         let measured = subject(&state, node.id());
         let awaits_reload = std::mem::replace(&mut refused_clients, state.clients.refused.is_some());
         let measure = async {
@@ -77,11 +92,9 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
 
 /// Calls `work` with the recent reports, including those that nodes without a Raft leader have sent to this one.
 fn with_reports<T>(node: &Node, work: impl FnOnce(&[&NodeReport]) -> T) -> T {
-    let (state, mut view, now) = (
-        node.consensus.state(),
-        ClusterView::clone(&node.reports.view()),
-        node.clock.now(),
-    );
+    let state = node.consensus.state();
+    let mut view = ClusterView::clone(&node.reports.view());
+    let now = node.clock.now();
     for (sender, (at, report)) in &node.lock_state().stranded_reports.reports {
         if view.reports.get(sender).is_none_or(|(known_at, _)| known_at < at) {
             view.reports.insert(*sender, (*at, report.clone()));
@@ -120,55 +133,66 @@ async fn decide(node: &Node, observer: &Mutex<Observer>) {
 }
 
 async fn probe_primary(node: &Node, observer: &Mutex<Observer>, primary: NodeId) {
-    let (mut session, mut load_time) = (None::<Connection>, None);
+    let mut session = ProbeSession::default();
     loop {
         let started = Instant::now();
-        let probe = observer.lock().begin(session.is_some(), node.clock.now());
-        if let Some(session) = session.take_if(|_| probe.logs_in) {
-            session.close().await;
-        }
-        let (kept, is_kept) = (session.take(), !probe.logs_in);
-        let query = async {
-            let mut connection = match kept {
-                Some(connection) => connection,
-                None => log_in(node, primary).await?,
-            };
-            let sent = node.clock.now();
-            let row = padded_query(
-                &mut connection,
-                &[PROGRESS_SQL, if probe.commits { COMMIT_SQL } else { "" }].concat(),
-            )
-            .await?;
-            let response = read_response(&row, node.clock.now().0.saturating_sub(sent.0))?;
-            // After a reload, test whether logins still work.
-            let loaded = Some(row.get::<String>("conf_load_time")?);
-            match std::mem::replace(&mut load_time, loaded) != load_time && is_kept {
-                true => connection.close().await,
-                false => session = Some(connection),
-            }
-            Ok::<_, Error>(response)
-        };
-        let response = match query.await {
+        let probe = observer
+            .lock()
+            .begin(session.connection.is_some(), node.clock.now());
+        let response = match session.query(node, primary, probe).await {
             Ok(response) => response,
-            // An operator may have ended only this session.
-            Err(_) if is_kept => continue,
+            // An operator may have ended only this session, so try again with a new one.
+            Err(_) if !probe.logs_in => continue,
             Err(error) if affects_all_clients(&error) => Response::Failed(error.to_string()),
             Err(error) => Response::Rejected(error.to_string()),
         };
-        let is_rejected = matches!(response, Response::Rejected(_));
+        let interval = match response {
+            Response::Rejected(_) => REJECTED_INTERVAL,
+            _ => PROBE_INTERVAL,
+        };
         observer.lock().end(response, node.clock.now());
-        sleep_until(
-            started
-                + if is_rejected {
-                    REJECTED_INTERVAL
-                } else {
-                    PROBE_INTERVAL
-                },
-        )
-        .await;
+        sleep_until(started + interval).await;
     }
 }
 
+/// The session on the primary, which is kept from one probe to the next.
+#[derive(Default)]
+struct ProbeSession {
+    connection: Option<Connection>,
+    /// When the primary last loaded its configuration, according to the previous probe.
+    conf_load_time: Option<String>,
+}
+
+impl ProbeSession {
+    /// Runs one probe. After an error, the next one must log in again.
+    async fn query(&mut self, node: &Node, primary: NodeId, probe: Probe) -> Result<Response, Error> {
+        if probe.logs_in
+            && let Some(old) = self.connection.take()
+        {
+            old.close().await;
+        }
+        let mut connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => log_in(node, primary).await?,
+        };
+        let sent = node.clock.now();
+        let columns = [PROGRESS_SQL, if probe.commits { COMMIT_SQL } else { "" }].concat();
+        let row = padded_query(&mut connection, &columns).await?;
+        let response = read_response(&row, node.clock.now().0.saturating_sub(sent.0))?;
+        let load_time = Some(row.get::<String>("conf_load_time")?);
+        let has_reloaded = self.conf_load_time != load_time;
+        self.conf_load_time = load_time;
+        if has_reloaded && !probe.logs_in {
+            // Make the next probe test whether logins still work.
+            connection.close().await;
+        } else {
+            self.connection = Some(connection);
+        }
+        Ok(response)
+    }
+}
+
+/// While there are doubts, tests whether this node can query a standby.
 async fn probe_control(node: &Node, observer: &Mutex<Observer>) {
     loop {
         if !observer.lock().has_doubts(node.clock.now()) {
@@ -284,11 +308,11 @@ fn read_response(row: &Row, query_ms: u64) -> Result<Response, RowError> {
 fn affects_all_clients(error: &Error) -> bool {
     match error {
         Error::Server(error)
-            if error.sqlstate == "53300" || error.details.contains("locks_per_transaction") =>
+            if error.sqlstate == TOO_MANY_CONNECTIONS || error.details.contains("locks_per_transaction") =>
         {
             false
         }
-        Error::Server(error) => ["53", "58", "XX"]
+        Error::Server(error) => SERVER_FAULT_CLASSES
             .iter()
             .any(|class| error.sqlstate.starts_with(class)),
         Error::Unreachable(_) | Error::Io(_) | Error::HandshakeAborted(_) | Error::Row(_) => true,

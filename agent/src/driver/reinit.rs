@@ -10,8 +10,8 @@ use super::error::{PerformError, ReinitError};
 use super::node::{ManagedServer, Node};
 use super::reinit_check::{check_reinit, check_safe_to_delete};
 use super::state::ReinitRequest;
-use agent_core::cluster::{Command, EventKind, ProcedureCommand};
-use agent_core::ids::Epoch;
+use agent_core::cluster::{Command, EventKind, ProcedureCommand, Reinit};
+use agent_core::ids::{DataId, Epoch};
 use agent_core::view::Upstream;
 use agent_decide::node::{Outcome, REINIT_REQUESTED};
 use agent_ports::wall_time::stamp;
@@ -53,50 +53,62 @@ pub(super) async fn set_data_aside(
         }
         return Err(error.into());
     }
-    // Claim the operator's request, if any: record its start in the Raft log, or take it from memory.
+    // Claim the operator's request, if any.
     let request = match replicated_request {
         Some(reinit) => {
-            // `old` is the ID of the data directory that is being replaced.
-            let begin = ProcedureCommand::BeginReinit {
-                node: node.id(),
-                request: reinit.request.clone(),
-                old: pg.as_ref().and_then(|pg| pg.data),
-            };
-            propose(node, begin).await.map_err(ReinitError::NotRecorded)?;
-            failpoint::reach("reinit-recorded");
-            Some(ReinitRequest {
-                epoch: reinit.epoch,
-                delete_old_data: reinit.delete_old_data,
-            })
+            Some(begin_replicated_request(node, reinit, pg.as_ref().and_then(|pg| pg.data)).await?)
         }
-        None => {
-            let mut driver_state = node.lock_state();
-            driver_state
-                .reinit
-                .request
-                .take()
-                .filter(|_| driver_state.memory.reinit_requested)
-        }
+        None => take_local_request(node),
     };
     let result = stop_and_move_data(node, server, why, source, epoch, request).await;
-    // On failure, end the operator's request.
+    // After a failure, a pending request would keep the standby from starting and from following a new primary.
     if let Err(error) = &result {
-        // A pending request would keep the standby from starting and from following a new primary.
         if let Some(reinit) = replicated_request {
-            let end = ProcedureCommand::End {
-                key: reinit.key(),
-                failure: Some(error.to_string()),
-            };
-            // If this proposal fails, the request stays pending, and the next attempt reports its own result.
-            if let Err(error) = propose(node, end).await {
-                tracing::warn!(%error, "could not record the failure of the reinitialization");
-            }
+            fail_replicated_request(node, reinit, error.to_string()).await;
         } else if request.is_some() {
             node.record(Outcome::ReinitRequested(false));
             record_event(node, EventKind::ReinitFailed, error.to_string());
         }
     }
     result
+}
+
+/// Records in the Raft log that `reinit` begins. `old` is the ID of the data directory that is being replaced.
+async fn begin_replicated_request(
+    node: &Node,
+    reinit: &Reinit,
+    old: Option<DataId>,
+) -> Result<ReinitRequest, ReinitError> {
+    let begin = ProcedureCommand::BeginReinit {
+        node: node.id(),
+        request: reinit.request.clone(),
+        old,
+    };
+    propose(node, begin).await.map_err(ReinitError::NotRecorded)?;
+    failpoint::reach("reinit-recorded");
+    Ok(ReinitRequest {
+        epoch: reinit.epoch,
+        delete_old_data: reinit.delete_old_data,
+    })
+}
+
+/// Takes the request from the agent's memory, and returns it if it is still pending.
+fn take_local_request(node: &Node) -> Option<ReinitRequest> {
+    let mut driver_state = node.lock_state();
+    let request = driver_state.reinit.request.take();
+    request.filter(|_| driver_state.memory.reinit_requested)
+}
+
+/// Records in the Raft log that `reinit` has failed.
+async fn fail_replicated_request(node: &Node, reinit: &Reinit, failure: String) {
+    let end = ProcedureCommand::End {
+        key: reinit.key(),
+        failure: Some(failure),
+    };
+    // If this proposal fails, the request stays pending, and the next attempt reports its own result.
+    if let Err(error) = propose(node, end).await {
+        tracing::warn!(%error, "could not record the failure of the reinitialization");
+    }
 }
 
 async fn propose(node: &Node, procedure_command: ProcedureCommand) -> Result<(), ProposeError> {

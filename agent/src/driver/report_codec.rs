@@ -2,6 +2,9 @@
 //!
 //! Most of a report rarely changes. Each version of those details has a random ID, and each message lists the IDs that
 //! its sender knows. An agent that lists none, such as an older one, gets complete reports.
+//!
+//! A message has either the complete report in its field `report`, or the report without its details in
+//! `DetailsVersion::rest`. The other field is empty.
 
 use super::peers::PeerError;
 use agent_core::ids::NodeId;
@@ -14,10 +17,10 @@ use parking_lot::Mutex;
 use proto::supervision::DetailsVersion;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
-use std::mem::swap;
+use std::mem::take;
 
 /// The fields of a [`NodeReport`] that rarely change.
-#[derive(Clone, Default, PartialEq)]
+#[derive(Clone, PartialEq)]
 struct Details {
     explain: Vec<Reason>,
     fencing: Option<FencingReport>,
@@ -28,26 +31,44 @@ struct Details {
 }
 
 impl Details {
-    /// Puts these details into `report`, and returns those that it had.
-    fn exchange(mut self, report: &mut NodeReport) -> Details {
-        swap(&mut self.explain, &mut report.explain);
-        swap(&mut self.fencing, &mut report.fencing);
-        swap(&mut self.archive, &mut report.archive);
-        swap(&mut self.readiness, &mut report.readiness);
-        swap(&mut self.profile, &mut report.profile);
-        swap(&mut self.config, &mut report.config);
-        self
+    /// Removes the details from `report`, and returns them.
+    fn take_from(report: &mut NodeReport) -> Details {
+        Details {
+            explain: take(&mut report.explain),
+            fencing: report.fencing.take(),
+            archive: report.archive.take(),
+            readiness: report.readiness.take(),
+            profile: report.profile.take(),
+            config: report.config.take(),
+        }
+    }
+
+    fn put_into(self, report: &mut NodeReport) {
+        report.explain = self.explain;
+        report.fencing = self.fencing;
+        report.archive = self.archive;
+        report.readiness = self.readiness;
+        report.profile = self.profile;
+        report.config = self.config;
     }
 }
 
-/// The details of each node's report that this agent has last sent or received, with their ID.
+/// One version of a node's details.
+struct KnownDetails {
+    id: u64,
+    details: Details,
+}
+
+/// The details of each node's report that this agent has last sent or received.
 #[derive(Default)]
-pub(super) struct ReportCodec(Mutex<BTreeMap<NodeId, (u64, Details)>>);
+pub(super) struct ReportCodec {
+    latest: Mutex<BTreeMap<NodeId, KnownDetails>>,
+}
 
 impl ReportCodec {
     /// Returns the IDs of the details that other agents may omit.
     pub(super) fn known(&self) -> Vec<u64> {
-        self.0.lock().values().map(|(id, _)| *id).collect()
+        self.latest.lock().values().map(|known| known.id).collect()
     }
 
     /// Returns the fields `report` and `details` of a message to an agent that has the details `known`.
@@ -56,24 +77,36 @@ impl ReportCodec {
         mut report: NodeReport,
         known: &[u64],
     ) -> serde_json::Result<(Vec<u8>, Option<DetailsVersion>)> {
-        let details = Details::default().exchange(&mut report);
-        let mut latest = self.0.lock();
-        let unchanged = latest.get(&report.node).filter(|(_, last)| *last == details);
-        let id = unchanged.map(|(id, _)| *id).unwrap_or_else(|| {
-            let id = RandomState::new().hash_one(());
-            latest.insert(report.node, (id, details.clone()));
-            id
-        });
-        drop(latest);
+        let details = Details::take_from(&mut report);
+        let id = self.id_of(report.node, &details);
         if known.contains(&id) {
             let rest = serde_json::to_vec(&report)?;
             return Ok((Vec::new(), Some(DetailsVersion { id, rest })));
         }
-        details.exchange(&mut report);
+        details.put_into(&mut report);
         Ok((
             serde_json::to_vec(&report)?,
             Some(DetailsVersion { id, rest: Vec::new() }),
         ))
+    }
+
+    /// Returns the ID of the details of `node`. Changed details get a new random ID.
+    fn id_of(&self, node: NodeId, details: &Details) -> u64 {
+        let mut latest = self.latest.lock();
+        if let Some(known) = latest.get(&node)
+            && known.details == *details
+        {
+            return known.id;
+        }
+        let id = RandomState::new().hash_one(());
+        latest.insert(
+            node,
+            KnownDetails {
+                id,
+                details: details.clone(),
+            },
+        );
+        id
     }
 
     /// Returns the complete report. Older agents send no `version`.
@@ -85,23 +118,23 @@ impl ReportCodec {
         let Some(DetailsVersion { id, rest }) = version else {
             return Ok(serde_json::from_slice(complete)?);
         };
-        let mut report: NodeReport = serde_json::from_slice(if rest.is_empty() { complete } else { &rest })?;
-        let mut latest = self.0.lock();
-        if rest.is_empty() {
-            latest.insert(report.node, (id, Details::default().exchange(&mut report)));
+        let has_details = rest.is_empty();
+        let mut report: NodeReport = serde_json::from_slice(if has_details { complete } else { &rest })?;
+        let mut latest = self.latest.lock();
+        if has_details {
+            let details = Details::take_from(&mut report);
+            latest.insert(report.node, KnownDetails { id, details });
         }
-        let known = latest.get(&report.node).filter(|(known, _)| *known == id);
-        known
-            .ok_or(PeerError::UnknownDetails)?
-            .1
-            .clone()
-            .exchange(&mut report);
+        match latest.get(&report.node) {
+            Some(known) if known.id == id => known.details.clone().put_into(&mut report),
+            _ => return Err(PeerError::UnknownDetails),
+        }
         Ok(report)
     }
 
     /// Forgets the nodes that are no longer members.
     pub(super) fn retain_members(&self, is_member: impl Fn(NodeId) -> bool) {
-        self.0.lock().retain(|node, _| is_member(*node));
+        self.latest.lock().retain(|node, _| is_member(*node));
     }
 }
 

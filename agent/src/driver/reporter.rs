@@ -2,13 +2,16 @@
 //! report is sent periodically and after important changes. The reply contains the other nodes' reports.
 //!
 //! The `holder` is the node that holds the lease, the time-limited permission to be primary during one numbered epoch.
-//! The fields of the report are documented on `NodeReport`.
+//! A node is *stranded* while it runs but reaches no Raft leader. The fields of the report are documented on
+//! `NodeReport`, and `report_codec` explains the *details* that a message can omit.
 
 use super::node::Node;
 use super::peers::{PeerError, Peers, call_with_timeout, envelope};
 use super::retry_log::warn_if;
+use super::state::DriverState;
+use crate::lease::LeaseStatus;
 use agent_core::cluster::FEATURE_LEVEL;
-use agent_core::ids::NodeId;
+use agent_core::ids::{Epoch, NodeId};
 use agent_core::readiness::Check;
 use agent_core::view::{
     FenceLayer, FenceLayerState, FencingReport, HolderReport, NodeReport, PgObservation, Progress,
@@ -42,32 +45,9 @@ pub fn report(node: &Node) -> NodeReport {
     let mut explain = driver_state.explanation.reasons().to_vec();
     readiness.explain(&mut explain);
     explain.extend(node.readiness.risks());
-    // Report the restart only once the new server responds or has failed. The last observation may still be of the old
-    // one.
-    let failure = pg
-        .as_ref()
-        .and_then(|pg| driver_state.restart.failure(pg, node.clock.now()));
-    let new_server_is_up = pg
-        .as_ref()
-        .is_some_and(|pg| driver_state.restart.is_new_server_up(pg));
-    let restarted_for = driver_state
-        .memory
-        .restarted_for
-        .clone()
-        .filter(|_| new_server_is_up || failure.is_some());
-    let holder = (state.holder == Some(node.id())).then(|| HolderReport {
-        epoch: state.epoch,
-        left: if lease.epoch == state.epoch {
-            lease.left()
-        } else {
-            Duration::ZERO
-        },
-        client_gate_open: driver_state.memory.client_gate_epoch == Some(state.epoch),
-        fenced: driver_state
-            .primary
-            .receipt()
-            .filter(|receipt| receipt.epoch == state.epoch),
-    });
+    let restart = finished_restart(node, &driver_state, pg.as_ref());
+    let is_holder = state.holder == Some(node.id());
+    let holder = is_holder.then(|| holder_report(state.epoch, &lease, &driver_state));
     NodeReport {
         node: node.id(),
         incarnation: node.incarnation,
@@ -78,14 +58,9 @@ pub fn report(node: &Node) -> NodeReport {
         applied: node.consensus.applied_index(),
         prepared_for: driver_state.memory.checkpoint_for.clone(),
         preparation: driver_state.primary.preparation.clone(),
-        restarted: restarted_for.map(|request| RestartReport {
-            killed: driver_state.restart.killed_for.as_ref() == Some(&request),
-            request,
-            failure,
-            held: node
-                .server
-                .as_ref()
-                .and_then(|server| server.instance.user_settings().withheld_settings()),
+        restarted: restart.map(|restart| RestartReport {
+            held: withheld_settings(node),
+            ..restart
         }),
         explain,
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -110,6 +85,48 @@ pub fn report(node: &Node) -> NodeReport {
             true => driver_state.stranded.list(node.clock.now()),
             false => [node.id()].into(),
         },
+    }
+}
+
+/// Returns the result of a requested restart, without its withheld settings. There is none until the new server
+/// responds or has failed, because the last observation may still be of the old one.
+fn finished_restart(
+    node: &Node,
+    driver_state: &DriverState,
+    pg: Option<&PgObservation>,
+) -> Option<RestartReport> {
+    let (pg, restart) = (pg?, &driver_state.restart);
+    let failure = restart.failure(pg, node.clock.now());
+    if failure.is_none() && !restart.is_new_server_up(pg) {
+        return None;
+    }
+    let request = driver_state.memory.restarted_for.clone()?;
+    Some(RestartReport {
+        killed: restart.killed_for.as_ref() == Some(&request),
+        request,
+        failure,
+        held: None,
+    })
+}
+
+fn withheld_settings(node: &Node) -> Option<String> {
+    node.server.as_ref()?.instance.user_settings().withheld_settings()
+}
+
+/// Describes this node as the lease holder of `epoch`.
+fn holder_report(epoch: Epoch, lease: &LeaseStatus, driver_state: &DriverState) -> HolderReport {
+    HolderReport {
+        epoch,
+        left: if lease.epoch == epoch {
+            lease.left()
+        } else {
+            Duration::ZERO
+        },
+        client_gate_open: driver_state.memory.client_gate_epoch == Some(epoch),
+        fenced: driver_state
+            .primary
+            .receipt()
+            .filter(|receipt| receipt.epoch == epoch),
     }
 }
 
@@ -208,14 +225,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let mut known = Vec::new();
     loop {
         let earliest_next_report = tokio::time::Instant::now() + MIN_REPORT_INTERVAL;
-        let has_omitted_details = !known.is_empty();
-        let mut sent = send(&node, &peers, &mut known).await;
-        if has_omitted_details
-            && matches!(&sent, Err(PeerError::Status(status)) if status.code() == Code::InvalidArgument)
-        {
-            // Another agent is the leader now, or it has restarted.
-            sent = send(&node, &peers, &mut known).await;
-        }
+        let sent = send_with_retry(&node, &peers, &mut known).await;
         let is_follower = node.consensus.raft_leader().is_some_and(|id| id != node.id());
         leader_absence.record(
             node.consensus.leads() || (is_follower && sent.is_ok() && node.consensus.is_in_contact()),
@@ -268,8 +278,21 @@ fn broadcast(node: &Node, peers: &Peers) {
     }
 }
 
-/// Records this node's report locally. If another node is the Raft leader, sends it there and records the reply.
-async fn send(node: &Arc<Node>, peers: &Peers, known: &mut Vec<u64>) -> Result<(), PeerError> {
+/// Sends the report, and repeats it with all details if the leader lacks those that were omitted.
+async fn send_with_retry(node: &Arc<Node>, peers: &Peers, known: &mut Vec<u64>) -> Result<(), PeerError> {
+    let has_omitted_details = !known.is_empty();
+    let sent = send(node, peers, known).await;
+    let is_rejected =
+        matches!(&sent, Err(PeerError::Status(status)) if status.code() == Code::InvalidArgument);
+    if has_omitted_details && is_rejected {
+        // Another agent is the leader now, or it has restarted.
+        return send(node, peers, known).await;
+    }
+    sent
+}
+
+/// Fails the check of the state directory's volume while Raft cannot write, or a pledge recently could not be written.
+fn report_write_error(node: &Node) {
     let pledge_error = node.lock_state().pledge_error.clone();
     let pledge_error = pledge_error.filter(|(at, _)| node.clock.now().since(*at) < PLEDGE_ERROR_LIFETIME);
     let write_error = node
@@ -277,6 +300,11 @@ async fn send(node: &Arc<Node>, peers: &Peers, known: &mut Vec<u64>) -> Result<(
         .write_error()
         .or(pledge_error.map(|(_, error)| error));
     node.readiness.report_error(Check::StateVolume, write_error);
+}
+
+/// Records this node's report locally. If another node is the Raft leader, sends it there and records the reply.
+async fn send(node: &Arc<Node>, peers: &Peers, known: &mut Vec<u64>) -> Result<(), PeerError> {
+    report_write_error(node);
     let own_report = report(node);
     node.reports.record(own_report.clone(), Duration::ZERO);
     let state = node.consensus.state();

@@ -10,14 +10,16 @@
 
 use super::actions::proposals::record_event;
 use super::error::PerformError;
-use super::node::{Node, run_blocking, server_of};
+use super::node::{ManagedServer, Node, run_blocking, server_of};
 use super::restore_marker::{AsideCondition, RestoreMarker};
 use agent_core::cluster::{Command, EventKind, ProcedureKind, RestoreCommand, RestoreTarget};
 use agent_core::ids::RequestId;
 use agent_decide::node::{DataState, RestoredData};
 use agent_ports::{ActiveRecoveryPlan, Restores};
 use agent_postgres::{PgError, Recovery, StopMode};
+use pg_formats::SystemId;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -144,34 +146,16 @@ async fn try_restore(
         .restore_marker()
         .cloned()
         .filter(|marker| marker.data.id == *id);
-    if let (true, Some(marker)) = (resumes, &earlier_marker) {
+    if resumes && let Some(marker) = &earlier_marker {
         // Keep the same backup. A plan from a newer one would omit WAL that this server still needs.
         target.backup = Some(marker.data.backup.clone());
     }
+    let earlier_aside = earlier_marker.as_ref().and_then(|it| it.aside.clone());
     let planned = restores
-        .plan(
-            system_id,
-            major,
-            target,
-            earlier_marker.as_ref().and_then(|it| it.aside.clone()),
-        )
+        .plan(system_id, major, target, earlier_aside)
         .await
         .map_err(PerformError::Restore)?;
-    // If an earlier attempt has already set the old data directory aside, keep its location and its recorded condition.
-    let aside_dir = match &earlier_marker {
-        Some(marker) => marker.aside.clone(),
-        None => server
-            .instance
-            .data_directory()
-            .has_data()
-            .then(|| server.instance.data_directory().pre_restore_path()),
-    };
-    // Note the old directory's condition, for `revert_restore`. Data that was `rewound` needs WAL to become consistent.
-    let data_state = node.lock_state().memory.stored();
-    let current_condition = AsideCondition {
-        broken: data_state.broken,
-        needs_wal: data_state.rewound,
-    };
+    let (aside, aside_condition) = old_directory(node, server, earlier_marker.as_ref());
     // `order` holds the recovery plan, and `settings` the recovery target. `ready` is set once the backup has been
     // restored completely.
     let mut marker = RestoreMarker {
@@ -179,36 +163,65 @@ async fn try_restore(
             id: id.clone(),
             round,
             ready: false,
-            backup: planned.backup.clone(),
+            backup: planned.backup,
             stop: planned.stop,
         },
-        aside: aside_dir,
-        aside_condition: earlier_marker
-            .as_ref()
-            .map_or(current_condition, |marker| marker.aside_condition),
+        aside,
+        aside_condition,
         order: planned.recovery_plan,
         settings: planned.settings,
     };
-    // Store the marker before any directory changes, and then restore the backup.
     if !resumes {
-        set_marker(node, Some(marker.clone())).await?;
-        // The restored data follows no epoch's primary (`None`), and is not broken (`false`).
-        node.set_data_state(None, false).await?;
-        set_wal_supply(node, None)?;
-        let (instance, dir) = (server.instance.clone(), marker.aside.clone());
-        run_file_operation(move || match dir {
-            Some(dir) => instance.data_directory().clear_for_restore(&dir),
-            None => instance.data_directory().remove_restored(),
-        })
-        .await?;
-        let backup = planned.backup.clone();
-        super::copy::restore_files(node, &**restores, system_id, backup, ProcedureKind::Restore).await?;
+        replace_data(node, server, &**restores, system_id, &marker).await?;
     }
     // The data is in place, so the server may now start and fetch the WAL of the plan.
     marker.data.ready = true;
     set_wal_supply(node, Some(marker.recovery_request()))?;
     set_marker(node, Some(marker)).await?;
     Ok(())
+}
+
+/// Returns where the old data directory is set aside, and its condition, which `revert_restore` reinstates. If an
+/// earlier attempt has already set it aside, both come from that attempt's marker.
+fn old_directory(
+    node: &Node,
+    server: &ManagedServer,
+    earlier_marker: Option<&RestoreMarker>,
+) -> (Option<PathBuf>, AsideCondition) {
+    if let Some(marker) = earlier_marker {
+        return (marker.aside.clone(), marker.aside_condition);
+    }
+    let has_data = server.instance.data_directory().has_data();
+    let path = has_data.then(|| server.instance.data_directory().pre_restore_path());
+    let data_state = node.lock_state().memory.stored();
+    // Data that was `rewound` needs WAL to become consistent.
+    let condition = AsideCondition {
+        broken: data_state.broken,
+        needs_wal: data_state.rewound,
+    };
+    (path, condition)
+}
+
+/// Stores `marker` before any directory changes. Then sets the old data aside, and restores the marker's backup.
+async fn replace_data(
+    node: &Node,
+    server: &ManagedServer,
+    restores: &dyn Restores,
+    system_id: SystemId,
+    marker: &RestoreMarker,
+) -> Result<(), PerformError> {
+    set_marker(node, Some(marker.clone())).await?;
+    // The restored data follows no epoch's primary (`None`), and is not broken (`false`).
+    node.set_data_state(None, false).await?;
+    set_wal_supply(node, None)?;
+    let (instance, dir) = (server.instance.clone(), marker.aside.clone());
+    run_file_operation(move || match dir {
+        Some(dir) => instance.data_directory().clear_for_restore(&dir),
+        None => instance.data_directory().remove_restored(),
+    })
+    .await?;
+    let backup = marker.data.backup.clone();
+    super::copy::restore_files(node, restores, system_id, backup, ProcedureKind::Restore).await
 }
 
 /// Runs a file operation of the server on a blocking thread.

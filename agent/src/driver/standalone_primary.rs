@@ -1,7 +1,10 @@
-//! Keeps this node from helping to replace a primary that accepts commits without its agent.
+//! Keeps this node from helping to replace a primary that accepts commits without its agent (`pgctl standalone`).
 //!
 //! An operator starts such a server while a majority of the agents is down, so every later majority without that node
-//! has an agent which has not heard from it since its own start. Only such an agent looks at the server.
+//! has an agent which has not heard from it since its own start. Only such an agent probes the server.
+//!
+//! While the server is suspected of running *alone*, this node refuses to *pledge*: to commit to the failover that
+//! would replace the primary (the lease `holder`).
 
 use super::node::Node;
 use crate::server_config::credentials;
@@ -24,6 +27,7 @@ const RETURN_TIME: Duration = Duration::from_secs(20);
 const DOUBT_TIME: Duration = Duration::from_secs(30);
 const TOO_MANY_CONNECTIONS: &str = "53300";
 
+/// What the probes of the primary's server have found.
 #[derive(Default)]
 pub(super) struct StandaloneWatch {
     /// It is locked during a probe.
@@ -62,9 +66,13 @@ impl Probes {
     }
 }
 
+/// The result of one probe.
 enum Finding {
+    /// The server commits without its agent, or has no free connection to show otherwise.
     Alone,
+    /// The server accepts TCP connections, but the query fails.
     Unclear,
+    /// The server is unreachable, or does not commit on its own.
     NotAlone,
 }
 
@@ -103,10 +111,9 @@ async fn examine(state: &ClusterState, holder: NodeId) -> Finding {
     let Some((host, port)) = state.members.get(&holder).and_then(|it| it.server()) else {
         return Finding::NotAlone;
     };
-    if !matches!(
-        timeout(PROBE_TIMEOUT, tokio::net::TcpStream::connect((host, port))).await,
-        Ok(Ok(_))
-    ) {
+    let connecting = tokio::net::TcpStream::connect((host, port));
+    let is_reachable = matches!(timeout(PROBE_TIMEOUT, connecting).await, Ok(Ok(_)));
+    if !is_reachable {
         return Finding::NotAlone;
     }
     match timeout(PROBE_TIMEOUT, commits_alone(state, host, port)).await {
@@ -117,6 +124,7 @@ async fn examine(state: &ClusterState, holder: NodeId) -> Finding {
     }
 }
 
+/// Returns whether the server is a primary that was started standalone, or that no longer waits for its standbys.
 async fn commits_alone(state: &ClusterState, host: &str, port: u16) -> Result<bool, pg_client::Error> {
     let credentials = credentials(state);
     let target = Target::tcp(host, port, &credentials.rewind_user)

@@ -1,4 +1,7 @@
 //! Starts the local PostgreSQL server, and completes a pending restart.
+//!
+//! The *operation lock* allows one operation on the server at a time. It protects `AppliedConf`, the configuration that
+//! is known to be in effect. A node that has *pledged* before a failover receives no more WAL from the old primary.
 
 use super::actions::background::spawn_background;
 use super::actions::stop::{STOP_STALL_TIMEOUT, stop_locked};
@@ -11,13 +14,14 @@ use agent_core::cluster::ClusterState;
 use agent_core::ids::RequestId;
 use agent_core::view::{PgObservation, Server};
 use agent_decide::node::{Conf, Outcome};
-use agent_postgres::PgError;
+use agent_postgres::{PgError, ServerConf};
 use pg_formats::Position;
 use std::sync::Arc;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StartAs {
     Standby,
+    /// A standby without its TCP port.
     SocketOnlyStandby,
     /// A primary whose WAL ends here.
     Primary(Position),
@@ -64,32 +68,7 @@ pub(super) async fn start_locked(
     // The server's configuration is unknown until the start has succeeded.
     applied.conf = None;
     let state = node.consensus.state();
-    let mut start_conf = startup_conf(&conf, restore::recovery(node));
-    match role {
-        StartAs::Standby => {}
-        StartAs::SocketOnlyStandby => start_conf.socket_only = true,
-        StartAs::Primary(end) => start_conf.resumes_from = Some(end),
-    }
-    // Limits such as `max_connections` may be lowered only when the primary restarts in place, which is recorded as a
-    // switchover to itself. No other node takes over then, so WAL written before the next promotion stays in the
-    // cluster's timeline history.
-    start_conf.lowers_limits = state.switchover.as_ref().is_some_and(|switchover| {
-        (switchover.from, switchover.to) == (node.id(), node.id()) && switchover.epoch == state.epoch
-    });
-    // A standby cluster replicates another cluster, the source, whose servers are listed in `following.site`. If the
-    // upstream is one of them (`outside`), add the others as fallbacks. Recovery may need WAL from whichever of them is
-    // the primary to become consistent, and the configuration cannot be changed before then.
-    if let Some((first_upstream, following)) = conf
-        .upstream
-        .as_ref()
-        .filter(|upstream| upstream.outside)
-        .zip(state.following.as_ref())
-    {
-        let servers = following.site.servers.iter();
-        let others =
-            servers.filter(|(host, port)| (host, *port) != (&first_upstream.host, first_upstream.port));
-        start_conf.other_upstreams = others.cloned().collect();
-    }
+    let start_conf = conf_for_start(node, &state, &conf, role);
     // If it is this node's turn in a rolling restart, this start counts as its restart.
     let restart = state
         .restart
@@ -98,19 +77,8 @@ pub(super) async fn start_locked(
     if let Some(restart) = restart {
         begin_requested_start(node, server, &restart.request);
     }
-    let observed = node.observed.borrow().clone();
-    let stranded = Vec::from_iter(
-        observed
-            .iter()
-            .flat_map(|(_, pg)| state.stranded_slots(pg))
-            .cloned(),
-    );
-    if !stranded.is_empty() {
-        match server.instance.logical_slots().remove_copies(stranded).await {
-            Ok(()) => node.record(Outcome::StrandedSlotsRemoved),
-            Err(error) => tracing::warn!(%error, "could not remove the former primary's logical slots"),
-        }
-    }
+    remove_former_primary_slots(node, server, &state).await;
+    // Keep the port closed on a standby that may have commits which a failover has discarded.
     node.lease
         .close_port(role == StartAs::Standby && conf.refuse_clients && node.may_have_discarded_commits());
     let start_result = server.instance.lifecycle().start(&start_conf).await;
@@ -131,6 +99,48 @@ pub(super) async fn start_locked(
         node.run_hooks(HookEvent::Restart).await;
     }
     Ok(())
+}
+
+/// Adds to `conf` what applies only to this start.
+fn conf_for_start(node: &Node, state: &ClusterState, conf: &Conf, role: StartAs) -> ServerConf {
+    let mut start_conf = startup_conf(conf, restore::recovery(node));
+    match role {
+        StartAs::Standby => {}
+        StartAs::SocketOnlyStandby => start_conf.socket_only = true,
+        StartAs::Primary(end) => start_conf.resumes_from = Some(end),
+    }
+    // Limits such as `max_connections` may be lowered only when the primary restarts in place, which is recorded as a
+    // switchover to itself. No other node takes over then, so WAL written before the next promotion stays in the
+    // cluster's timeline history.
+    start_conf.lowers_limits = state.switchover.as_ref().is_some_and(|switchover| {
+        (switchover.from, switchover.to) == (node.id(), node.id()) && switchover.epoch == state.epoch
+    });
+    // A standby cluster replicates another cluster, the source, whose servers are listed in `following.site`. If the
+    // upstream is one of them (`outside`), add the others as fallbacks. Recovery may need WAL from whichever of them is
+    // the primary to become consistent, and the configuration cannot be changed before then.
+    if let Some(upstream) = &conf.upstream
+        && upstream.outside
+        && let Some(following) = &state.following
+    {
+        let servers = following.site.servers.iter();
+        let others = servers.filter(|(host, port)| (host, *port) != (&upstream.host, upstream.port));
+        start_conf.other_upstreams = others.cloned().collect();
+    }
+    start_conf
+}
+
+/// Removes the logical slots that are left from this node's time as the primary. A failure does not prevent the start.
+async fn remove_former_primary_slots(node: &Node, server: &ManagedServer, state: &ClusterState) {
+    let observed = node.observed.borrow().clone();
+    let Some((_, pg)) = observed else { return };
+    let stranded: Vec<String> = state.stranded_slots(&pg).cloned().collect();
+    if stranded.is_empty() {
+        return;
+    }
+    match server.instance.logical_slots().remove_copies(stranded).await {
+        Ok(()) => node.record(Outcome::StrandedSlotsRemoved),
+        Err(error) => tracing::warn!(%error, "could not remove the former primary's logical slots"),
+    }
 }
 
 /// Records that the coming start belongs to the restart `request`. The first such start tries the wanted settings, even

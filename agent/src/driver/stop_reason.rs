@@ -3,6 +3,9 @@
 //! Whatever ends an epoch first *notes* its reason in memory. Once the server is down, the reason is completed with the
 //! server's exit status and log, and proposed in the background until the cluster has it. A failover never waits for
 //! that, and a switchover records nothing, unless the machine is shutting down.
+//!
+//! An *epoch* is the numbered period of one primary, which lasts while a majority renews its *lease*. To *fence* the
+//! server is to make sure that it has stopped. The *guard* is a separate process that kills it when the lease expires.
 
 use super::actions::proposals::propose_until_committed;
 use super::node::{ManagedServer, Node};
@@ -92,45 +95,59 @@ async fn cause_on_server(node: &Node, server: &ManagedServer) -> Option<String> 
     }
 }
 
-/// Records a completed fence of `epoch` that no decision has explained. `was_serving` means that the server had
-/// accepted writes. Without a noted reason, only the end of its lease can have stopped such a server.
-pub(super) fn record_fence(node: &Arc<Node>, epoch: Epoch, was_serving: bool, is_clean_shutdown: bool) {
-    let reason = match was_serving || is_clean_shutdown {
-        true => StopReason::take(node, epoch, LEASE_EXPIRED),
-        false => node
-            .lock_state()
-            .primary
-            .take_stop_reason(epoch)
-            .map(|why| StopReason { epoch, why }),
+/// What a completed fence has stopped.
+#[derive(Clone, Copy)]
+pub(super) enum FencedServer {
+    ShutDownCleanly,
+    /// A primary that had accepted writes was killed.
+    KilledWhileServing,
+    NotServing,
+}
+
+/// Records a completed fence of `epoch` that no decision has explained.
+pub(super) fn record_fence(node: &Arc<Node>, epoch: Epoch, fenced: FencedServer) {
+    let reason = match fenced {
+        // A clean shutdown records nothing. Taking the reason keeps a later fence from recording one.
+        FencedServer::ShutDownCleanly => {
+            StopReason::take(node, epoch, LEASE_EXPIRED);
+            return;
+        }
+        // Without a noted reason, only the end of its lease can have stopped such a server.
+        FencedServer::KilledWhileServing => StopReason::take(node, epoch, LEASE_EXPIRED),
+        FencedServer::NotServing => {
+            let noted = node.lock_state().primary.take_stop_reason(epoch);
+            noted.map(|why| StopReason { epoch, why })
+        }
     };
-    if let Some(reason) = reason.filter(|_| !is_clean_shutdown) {
-        let node = node.clone();
-        tokio::spawn(async move {
-            if let Some(server) = &node.server {
-                reason.record(&node, server).await;
-            }
-        });
-    }
+    let Some(reason) = reason else { return };
+    let node = node.clone();
+    tokio::spawn(async move {
+        if let Some(server) = &node.server {
+            reason.record(&node, server).await;
+        }
+    });
 }
 
 /// At the agent's start: explains this node's last epoch, if its server went down as a primary in the meantime.
 pub(super) async fn record_stop_without_agent(node: &Arc<Node>, server: &ManagedServer, pg: &PgObservation) {
-    let state = node.consensus.state();
-    let crashed = pg
-        .control
-        .filter(|control| control.state == ControlState::InProduction);
-    let last_epoch = state.history.iter().rfind(|record| record.holder == node.id());
-    if let Some((control, record)) = crashed.zip(last_epoch)
-        && pg.postmaster_pid.is_none()
-        && control.newest_timeline() == record.timeline
-        && record.stop_reason.is_none()
-        && let was_killed = agent_fencing::guard::has_killed(server.instance.state_dir(), record.epoch)
-        && let Some(reason) = StopReason::take(
-            node,
-            record.epoch,
-            if was_killed { GUARD_KILLED } else { AGENT_WAS_DOWN },
-        )
-    {
+    let Some(epoch) = unexplained_crash(node, pg) else {
+        return;
+    };
+    let why = match agent_fencing::guard::has_killed(server.instance.state_dir(), epoch) {
+        true => GUARD_KILLED,
+        false => AGENT_WAS_DOWN,
+    };
+    if let Some(reason) = StopReason::take(node, epoch, why) {
         reason.record(node, server).await;
     }
+}
+
+/// Returns this node's last epoch, if the server has crashed as its primary and the history has no reason for that.
+fn unexplained_crash(node: &Node, pg: &PgObservation) -> Option<Epoch> {
+    let state = node.consensus.state();
+    let control = pg.control?;
+    let record = state.history.iter().rfind(|record| record.holder == node.id())?;
+    let has_crashed = control.state == ControlState::InProduction && pg.postmaster_pid.is_none();
+    let is_of_epoch = control.newest_timeline() == record.timeline;
+    (has_crashed && is_of_epoch && record.stop_reason.is_none()).then_some(record.epoch)
 }

@@ -11,9 +11,9 @@ use super::actions::proposals::propose_until_committed;
 use super::error::TaskError;
 use super::node::{ManagedServer, Node, server_of};
 use crate::integrations::PauseError;
-use agent_core::cluster::{Command, PrimaryCondition, Switchover};
+use agent_core::cluster::{ClusterState, Command, PrimaryCondition, Switchover};
 use agent_core::ids::{NodeId, RequestId};
-use agent_core::view::{Preparation, SLOT_PREFIX, Server};
+use agent_core::view::{Preparation, SLOT_PREFIX, Server, StandbyConnection};
 use agent_decide::cluster::switchover_checks;
 use agent_decide::node::Outcome;
 use agent_ports::wall_time::stamp as wall;
@@ -294,12 +294,22 @@ impl Preparer<'_> {
                 "node \"{name}\" has {unreplayed_size} of WAL left to replay; {hint}"
             ));
         }
-        // After the switchover, this node replaces the target as a standby. So the new primary's first commit needs as
-        // many ready standbys as the current synchronous rule does.
+        self.missing_sync_standbys(&state, &primary.standbys, flush_lsn)
+    }
+
+    /// Describes a lack of synchronous standbys that have replayed up to `flush_lsn`. After the switchover, this node
+    /// replaces the target as a standby. So the new primary's first commit needs as many ready standbys as the current
+    /// synchronous rule does.
+    fn missing_sync_standbys(
+        &self,
+        state: &ClusterState,
+        senders: &[StandbyConnection],
+        flush_lsn: Lsn,
+    ) -> Option<String> {
         // The rule requires confirmations from `k` of its members.
         let rule = state.sync_rule().filter(|_| !self.is_failing())?;
         let is_ready = |member: &&NodeId| {
-            primary.standbys.iter().any(|sender| {
+            senders.iter().any(|sender| {
                 sender.replay >= flush_lsn
                     && state
                         .parse_application_name(**member, &sender.application_name)

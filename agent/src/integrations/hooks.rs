@@ -62,21 +62,21 @@ impl HookFiles {
 
     /// Waits for the other agent's hooks, and records a promotion. The other agent runs no hooks until the returned
     /// lock file is dropped.
-    fn begin(&self, moment: HookEvent) -> std::io::Result<File> {
+    fn begin(&self, kind: HookEvent) -> std::io::Result<File> {
         let lock = File::options().create(true).append(true).open(&self.lock)?;
         lock.lock()?;
         // The file need not be durable, because a reboot also drops any addresses that the hooks have added. A failover
         // must not wait for a flush.
-        if moment == HookEvent::Promotion {
+        if kind == HookEvent::Promotion {
             File::create(&self.promoted)?;
         }
         Ok(lock)
     }
 }
 
-/// An event that waits for its hooks. `moment` is its kind.
+/// An event that waits for its hooks.
 struct QueuedEvent {
-    moment: HookEvent,
+    kind: HookEvent,
     epoch: Epoch,
     /// Dropped when all hooks for the event have finished.
     _done: oneshot::Sender<()>,
@@ -112,7 +112,7 @@ impl Hooks {
         self.was_promoted.swap(false, Ordering::SeqCst)
     }
 
-    /// Queues the hooks for `moment`. Returns immediately unless one of them has `wait = true`.
+    /// Queues the hooks for `event`. Returns immediately unless one of them has `wait = true`.
     pub async fn notify(&self, event: HookEvent, epoch: Epoch) {
         let matches_event = |hook: &&Hook| hook.on.contains(&event);
         let (has_hooks, waits) = {
@@ -129,7 +129,7 @@ impl Hooks {
         self.newest.fetch_max(epoch.0, Ordering::SeqCst);
         let (done, finished) = oneshot::channel();
         let queued = QueuedEvent {
-            moment: event,
+            kind: event,
             epoch,
             _done: done,
         };
@@ -152,67 +152,72 @@ async fn run_all(
 ) {
     while let Some(event) = events.recv().await {
         // `lock` keeps the other agent of a major upgrade from running hooks until this event is done.
-        let (task_files, moment) = (files.clone(), event.moment);
-        let lock = tokio::task::spawn_blocking(move || task_files.begin(moment)).await;
+        let (task_files, kind) = (files.clone(), event.kind);
+        let lock = tokio::task::spawn_blocking(move || task_files.begin(kind)).await;
         if let Ok(Err(error)) = &lock {
             tracing::warn!(%error, "could not record the hook event in the state directory");
         }
-        let (mut has_run, mut failure) = (false, None);
-        for hook in hooks.iter() {
-            if !hook.on.contains(&event.moment) {
-                continue;
-            }
-            let superseded = || {
-                let events = Epoch(newest.load(Ordering::SeqCst));
-                is_superseded(event.moment, event.epoch, events, consensus.state().epoch)
-            };
-            let outcome = run_with_retries(hook, &event, consensus.as_ref(), superseded).await;
-            has_run = true;
-            let outcome = outcome.unwrap_or_else(|why| {
-                failure = Some(format!(
-                    "hook \"{}\" for {} {why}",
-                    hook.program.display(),
-                    moment.name()
-                ));
-                why.to_string()
-            });
-            tracing::info!(program = %hook.program.display(), event = event.moment.name(), epoch = %event.epoch, outcome, "hook");
-            let state = consensus.state();
-            let command = Command::note(
-                EventKind::Hook,
-                format!(
-                    "{}: {} for {} in epoch {}: {outcome}",
-                    state.name_of(consensus.node_id()),
-                    hook.program.display(),
-                    event.moment.name(),
-                    event.epoch
-                ),
-                stamp(),
-            );
-            let consensus = consensus.clone();
-            // The next hook must not wait for a Raft leader.
-            tokio::spawn(async move {
-                if let Err(error) = consensus.propose(command, RECORD_TIMEOUT).await {
-                    tracing::warn!(%error, "could not record the hook result as a cluster event");
+        let superseded = || {
+            let latest_event_epoch = Epoch(newest.load(Ordering::SeqCst));
+            is_superseded(
+                event.kind,
+                event.epoch,
+                latest_event_epoch,
+                consensus.state().epoch,
+            )
+        };
+        let due: Vec<&Hook> = hooks.iter().filter(|hook| hook.on.contains(&kind)).collect();
+        let mut last_failure = None;
+        for hook in &due {
+            let outcome = match run_with_retries(hook, &event, consensus.as_ref(), superseded).await {
+                Ok(outcome) => outcome,
+                Err(why) => {
+                    last_failure = Some(format!(
+                        "hook \"{}\" for {} {why}",
+                        hook.program.display(),
+                        kind.name()
+                    ));
+                    why.to_string()
                 }
-            });
+            };
+            record_outcome(&consensus, hook, &event, &outcome);
         }
-        if has_run {
-            report(failure);
+        if !due.is_empty() {
+            report(last_failure);
         }
-        if moment == HookEvent::Demotion {
+        if kind == HookEvent::Demotion {
             // If the removal fails, the next agent repeats the hooks.
             drop(tokio::fs::remove_file(&files.promoted).await);
         }
     }
 }
 
+/// Logs the outcome of a hook, and records it as a cluster event in the background.
+fn record_outcome(consensus: &Arc<dyn Consensus>, hook: &Hook, event: &QueuedEvent, outcome: &str) {
+    tracing::info!(program = %hook.program.display(), event = event.kind.name(), epoch = %event.epoch, outcome, "hook");
+    let text = format!(
+        "{}: {} for {} in epoch {}: {outcome}",
+        consensus.state().name_of(consensus.node_id()),
+        hook.program.display(),
+        event.kind.name(),
+        event.epoch
+    );
+    let command = Command::note(EventKind::Hook, text, stamp());
+    let consensus = consensus.clone();
+    // The next hook must not wait for a Raft leader.
+    tokio::spawn(async move {
+        if let Err(error) = consensus.propose(command, RECORD_TIMEOUT).await {
+            tracing::warn!(%error, "could not record the hook result as a cluster event");
+        }
+    });
+}
+
 /// Returns whether an event of `epoch` is obsolete.
 ///
 /// `latest_event_epoch` is the epoch of the latest queued event, which supersedes all earlier ones. `cluster_epoch` is
 /// the cluster's epoch, possibly another node's, which supersedes only promotions.
-fn is_superseded(moment: HookEvent, epoch: Epoch, latest_event_epoch: Epoch, cluster_epoch: Epoch) -> bool {
-    let is_promotion = matches!(moment, HookEvent::BeforePromotion | HookEvent::Promotion);
+fn is_superseded(kind: HookEvent, epoch: Epoch, latest_event_epoch: Epoch, cluster_epoch: Epoch) -> bool {
+    let is_promotion = matches!(kind, HookEvent::BeforePromotion | HookEvent::Promotion);
     latest_event_epoch > epoch || (is_promotion && cluster_epoch > epoch)
 }
 
@@ -272,7 +277,7 @@ async fn run(hook: &Hook, event: &QueuedEvent, consensus: &dyn Consensus) -> Res
     let me = consensus.node_id();
     let address = |node| state.members.get(&node).map(|member| member.postgres.clone());
     let text = json!({
-        "event": event.moment.name(),
+        "event": event.kind.name(),
         "epoch": event.epoch.0,
         "cluster": state.name,
         "node": state.name_of(me),
@@ -285,7 +290,7 @@ async fn run(hook: &Hook, event: &QueuedEvent, consensus: &dyn Consensus) -> Res
     let mut command = tokio::process::Command::new(&hook.program);
     command
         .args(&hook.arguments)
-        .env("PGCTL_EVENT", event.moment.name())
+        .env("PGCTL_EVENT", event.kind.name())
         .env("PGCTL_EPOCH", event.epoch.0.to_string())
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
@@ -327,16 +332,16 @@ mod tests {
     #[test]
     fn newer_epoch_supersedes_earlier_events() {
         let (third, fourth) = (Epoch(3), Epoch(4));
-        for (moment, latest_event_epoch, cluster_epoch, superseded) in [
+        for (kind, latest_event_epoch, cluster_epoch, superseded) in [
             (HookEvent::Promotion, third, third, false),
             (HookEvent::Promotion, third, fourth, true),
             (HookEvent::Demotion, third, fourth, false),
             (HookEvent::Demotion, fourth, fourth, true),
         ] {
             assert_eq!(
-                is_superseded(moment, third, latest_event_epoch, cluster_epoch),
+                is_superseded(kind, third, latest_event_epoch, cluster_epoch),
                 superseded,
-                "{moment:?}"
+                "{kind:?}"
             );
         }
     }

@@ -18,13 +18,14 @@ use std::time::Duration;
 /// How many unanswered renewals can be timed at once.
 const MAX_TIMED_RENEWALS: usize = 32;
 
-/// The address book of the lease thread. Its fields are:
-///
-/// * `.0`: the peers.
-/// * `.1`: the renewal interval.
-/// * `.2`: this node's latest renewals and when they were sent, newest first.
+/// The address book of the lease thread.
 #[derive(Debug, Default)]
-pub(super) struct Addresses(BTreeMap<NodeId, Peer>, Duration, VecDeque<(Stamp, ClockReading)>);
+pub(super) struct Addresses {
+    peers: BTreeMap<NodeId, Peer>,
+    renew_interval: Duration,
+    /// This node's latest renewals and when they were sent, newest first.
+    sent_renewals: VecDeque<(Stamp, ClockReading)>,
+}
 
 #[derive(Debug, Default)]
 struct Peer {
@@ -44,24 +45,51 @@ struct Peer {
     agent_incarnation: Option<u64>,
 }
 
-/// Identifies a renewal by its epoch (the numbered period of one primary), the start counter (incarnation) of the
-/// primary's agent, and its round number. It increases with every renewal.
-type Stamp = (Epoch, u64, u64);
+/// Identifies a renewal. Stamps compare in the order of their fields, so they increase with every renewal.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Stamp {
+    /// The numbered period of one primary.
+    pub epoch: Epoch,
+    /// The start counter of the primary's agent.
+    pub incarnation: u64,
+    pub round: u64,
+}
+
+impl Stamp {
+    fn of(datagram: &Datagram) -> Stamp {
+        Stamp {
+            epoch: datagram.epoch,
+            incarnation: datagram.incarnation,
+            round: datagram.round,
+        }
+    }
+}
+
+impl Peer {
+    fn record_silence(&mut self, silence: Duration) {
+        self.longest_silence = self.longest_silence.max(Some(silence));
+    }
+}
 
 impl Addresses {
     /// Replaces the member list. A changed name keeps its old addresses until it has been resolved.
     pub(super) fn set_members(&mut self, members: BTreeMap<NodeId, String>) {
-        self.0.retain(|node, _| members.contains_key(node));
+        self.peers.retain(|node, _| members.contains_key(node));
         for (node, name) in members {
-            self.0.entry(node).or_default().name = name;
+            self.peers.entry(node).or_default().name = name;
         }
     }
 
     /// Stores the resolved addresses of `name`, unless there are none. Returns whether they changed.
     pub(super) fn set_resolved(&mut self, node: NodeId, name: &str, addresses: Vec<SocketAddr>) -> bool {
-        let peer = self.0.get_mut(&node).filter(|peer| peer.name == name);
-        let changed_peer = peer.filter(|peer| !addresses.is_empty() && peer.resolved != addresses);
-        changed_peer.map(|peer| peer.resolved = addresses).is_some()
+        let Some(peer) = self.peers.get_mut(&node) else {
+            return false;
+        };
+        let is_change = peer.name == name && !addresses.is_empty() && peer.resolved != addresses;
+        if is_change {
+            peer.resolved = addresses;
+        }
+        is_change
     }
 
     /// Records an authenticated datagram and its source address, if it is the latest from its sender. Returns whether
@@ -72,53 +100,45 @@ impl Addresses {
         from: SocketAddr,
         now: ClockReading,
     ) -> bool {
-        let Some(peer) = self.0.get_mut(&datagram.from) else {
+        let Some(peer) = self.peers.get_mut(&datagram.from) else {
             return true;
         };
-        let stamp = (datagram.epoch, datagram.incarnation, datagram.round);
+        let stamp = Stamp::of(datagram);
         // The peer's own renewals and its replies to this node's renewals are ordered separately.
         let newest_stamp = match datagram.kind {
             Kind::Renew { .. } => &mut peer.last_renewal,
             Kind::Granted | Kind::Pledged { .. } | Kind::TooLong => &mut peer.last_reply,
             Kind::Restarting { .. } => return false,
         };
-        let is_new = stamp > *newest_stamp;
-        if is_new {
-            // Within one epoch and incarnation, a renewal is sent in every interval, so a longer gap is a silence.
-            // The first two fields of a stamp are the epoch and the incarnation, and `self.1` is the interval.
-            if let Some(previous_arrival) = peer
-                .heard
-                .filter(|_| (newest_stamp.0, newest_stamp.1) == (stamp.0, stamp.1))
-            {
-                peer.longest_silence = peer
-                    .longest_silence
-                    .max(Some(now.since_longest(previous_arrival.plus(self.1))));
-            }
-            // Constant latency leaves no gaps, but shortens the lease all the same.
-            // So if this datagram grants one of the recent renewals (`self.2`), its round-trip time counts too.
-            let sent = self
-                .2
-                .iter()
-                .find(|(sent, _)| *sent == stamp && datagram.kind == Kind::Granted);
-            peer.longest_silence = peer
-                .longest_silence
-                .max(sent.map(|(_, sent_at)| now.since_longest(*sent_at)));
-            *newest_stamp = stamp;
-            peer.last_source = Some(from);
-            peer.heard = Some(now);
+        if stamp <= *newest_stamp {
+            return false;
         }
-        is_new
+        let previous = std::mem::replace(newest_stamp, stamp);
+        // Within one epoch and incarnation, a renewal is sent in every interval, so a longer gap is a silence.
+        let is_same_series = previous.epoch == stamp.epoch && previous.incarnation == stamp.incarnation;
+        if is_same_series && let Some(previous_arrival) = peer.heard {
+            peer.record_silence(now.since_longest(previous_arrival.plus(self.renew_interval)));
+        }
+        // Constant latency leaves no gaps, but shortens the lease all the same. So the round-trip time counts too.
+        if datagram.kind == Kind::Granted
+            && let Some((_, sent_at)) = self.sent_renewals.iter().find(|(sent, _)| *sent == stamp)
+        {
+            peer.record_silence(now.since_longest(*sent_at));
+        }
+        peer.last_source = Some(from);
+        peer.heard = Some(now);
+        true
     }
 
     /// Starts timing a renewal's round trip.
     pub(super) fn record_sent(&mut self, stamp: Stamp, now: ClockReading) {
-        self.2.truncate(MAX_TIMED_RENEWALS - 1);
-        self.2.push_front((stamp, now));
+        self.sent_renewals.truncate(MAX_TIMED_RENEWALS - 1);
+        self.sent_renewals.push_front((stamp, now));
     }
 
     /// Returns every address at which `node` may be reachable.
     pub(super) fn addresses_of(&self, node: NodeId) -> impl Iterator<Item = SocketAddr> {
-        let peer = self.0.get(&node);
+        let peer = self.peers.get(&node);
         let resolved = peer.into_iter().flat_map(|peer| peer.resolved.iter().copied());
         let learned = peer.and_then(|peer| peer.last_source.filter(|from| !peer.resolved.contains(from)));
         resolved.chain(learned)
@@ -127,14 +147,14 @@ impl Addresses {
     /// Sets the renewal interval. Datagrams that are further apart count as a silence. A change restarts the gap
     /// measurement, because either interval may apply for a while.
     pub(super) fn set_interval(&mut self, interval: Duration) {
-        if std::mem::replace(&mut self.1, interval) != interval {
-            self.0.values_mut().for_each(|peer| peer.heard = None);
+        if std::mem::replace(&mut self.renew_interval, interval) != interval {
+            self.peers.values_mut().for_each(|peer| peer.heard = None);
         }
     }
 
     /// Records the start counter of a peer's agent. A restart is not a stall, so it begins a new measurement.
     pub(super) fn set_incarnation(&mut self, node: NodeId, incarnation: u64) {
-        if let Some(peer) = self.0.get_mut(&node)
+        if let Some(peer) = self.peers.get_mut(&node)
             && peer
                 .agent_incarnation
                 .replace(incarnation)
@@ -146,13 +166,13 @@ impl Addresses {
 
     /// Records how late this node's own lease thread woke up. No peer measures a stall that ends in a failover.
     pub(super) fn record_stall(&mut self, me: NodeId, late: Duration) {
-        if let Some(own_entry) = self.0.get_mut(&me) {
-            own_entry.longest_silence = own_entry.longest_silence.max(Some(late));
+        if let Some(own_entry) = self.peers.get_mut(&me) {
+            own_entry.record_silence(late);
         }
     }
 
     pub(super) fn longest_silences_ms(&self) -> Vec<(NodeId, u64)> {
-        let silences = self.0.iter();
+        let silences = self.peers.iter();
         silences
             .filter_map(|(node, peer)| Some((*node, peer.longest_silence?.as_millis().try_into().ok()?)))
             .collect()
@@ -160,7 +180,7 @@ impl Addresses {
 
     /// Returns each member's ID and name, and when its last datagram arrived.
     pub(super) fn names(&self) -> impl Iterator<Item = (NodeId, &str, Option<ClockReading>)> {
-        self.0
+        self.peers
             .iter()
             .map(|(node, peer)| (*node, peer.name.as_str(), peer.heard))
     }
@@ -239,10 +259,7 @@ mod tests {
         let time = |ms| ClockReading::default().plus(Duration::from_millis(ms));
         let answers = [1, 2, 3].map(|round| datagram(round, Kind::Granted));
         for answer in &answers {
-            book.record_sent(
-                (answer.epoch, answer.incarnation, answer.round),
-                time(answer.round * 100),
-            );
+            book.record_sent(Stamp::of(answer), time(answer.round * 100));
         }
         for answer in &answers {
             book.record_datagram(answer, at("10.0.0.1:7"), time(answer.round * 100 + 320));

@@ -45,12 +45,19 @@ struct LinkState {
     last_reply: Option<ClockReading>,
     /// The latest deadline that a guard has confirmed.
     confirmed: Option<ClockReading>,
-    /// The last `Defer` frame that was sent to this guard. `None` means that none was sent, `Some(None)` is a
-    /// cancellation, and `Some(Some(time))` is a request to defer the kill until `time`.
-    requested_deferral: Option<Option<ClockReading>>,
+    /// The last `Defer` frame that was sent to this guard, if any.
+    requested_deferral: Option<DeferralRequest>,
     deferral: Deferral,
     /// The epoch for which an earlier agent has armed this guard.
     inherited: Option<Epoch>,
+}
+
+/// The meaning of a `Defer` frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DeferralRequest {
+    /// Freeze the server at the deadline, and kill it only at this time.
+    Until(ClockReading),
+    Cancel,
 }
 
 /// The guard's reply to a request to defer the kill.
@@ -219,14 +226,17 @@ impl LinkState {
         // Cancel a deferral only while the lease lasts; afterward, the agent kills the server itself. The cancellation
         // is sent even if this agent requested no deferral, because an earlier agent may have.
         let is_cancelable = self.confirmed.is_some() && !is_past_deadline && held_lease.is_some();
-        if kill_at.is_none() && !is_cancelable {
-            return None;
-        }
+        let request = match kill_at {
+            Some(kill_at) => DeferralRequest::Until(kill_at),
+            None if is_cancelable => DeferralRequest::Cancel,
+            None => return None,
+        };
         // Record the request. Send the same one again only to check for the freeze.
-        if self.requested_deferral.replace(kill_at) == Some(kill_at) && !awaits_freeze {
+        let is_repeated = self.requested_deferral.replace(request) == Some(request);
+        if is_repeated && !awaits_freeze {
             return None;
         }
-        if kill_at.is_none() {
+        if request == DeferralRequest::Cancel {
             self.deferral = Deferral::None;
         }
         self.unanswered_since.get_or_insert(now);
@@ -249,6 +259,7 @@ impl LinkState {
             }
             _ => None,
         };
+        let wants_deferral = matches!(self.requested_deferral, Some(DeferralRequest::Until(_)));
         match frame {
             Frame::Armed { epoch, until }
                 if self.last_sent.is_some_and(|(sent_epoch, _)| sent_epoch == epoch) =>
@@ -260,7 +271,7 @@ impl LinkState {
                 }
                 None
             }
-            Frame::Deferred { is_frozen, .. } if self.requested_deferral.flatten().is_some() => {
+            Frame::Deferred { is_frozen, .. } if wants_deferral => {
                 self.deferral = if is_frozen {
                     Deferral::Frozen
                 } else {

@@ -118,9 +118,8 @@ impl Shared {
             previous_status = std::mem::replace(old, status);
             !previous_status.differs_only_by_renewal(&status)
         });
-        if let Some(kernel) = &self.kernel
-            && previous_status.deadline != status.deadline
-        {
+        let Some(kernel) = &self.kernel else { return };
+        if previous_status.deadline != status.deadline {
             let filter_state = status
                 .deadline
                 .map_or(FilterState::Closed, FilterState::OpenUntil);
@@ -129,10 +128,8 @@ impl Shared {
         // While the server may be suspended (until `kill_at`), the filter drops packets instead of resetting
         // connections. Tell it whenever that time changes or a lease begins. `keep_until` subtracts a safety margin,
         // and the default time of zero means that no connections are kept.
-        if let Some(kernel) = self.kernel.as_ref().filter(|_| {
-            previous_status.kill_at != status.kill_at
-                || (previous_status.deadline.is_none() && status.deadline.is_some())
-        }) {
+        let has_lease_begun = previous_status.deadline.is_none() && status.deadline.is_some();
+        if previous_status.kill_at != status.kill_at || has_lease_begun {
             kernel.keep_connections(status.kill_at.map(keep_until).unwrap_or_default());
         }
     }
@@ -209,15 +206,7 @@ impl Lease {
         let resolved: Vec<_> = resolved.collect();
         let mut lease_state = self.shared.lock();
         lease_state.me = me;
-        // Update the key that authenticates the datagrams. A replaced key stays valid for a while.
-        let key = Key::derive(&state.cluster_id, state.secrets.replication_password.expose());
-        if let Some(former) = lease_state
-            .key
-            .replace(key.clone())
-            .filter(|former| *former != key)
-        {
-            lease_state.former_key = Some((former, clock::read().plus(FORMER_KEY_GRACE)));
-        }
+        update_key(&mut lease_state, state);
         lease_state
             .peers
             .set_members(names.clone().map(|(node, name)| (node, name.clone())).collect());
@@ -236,11 +225,19 @@ impl Lease {
         if lease_state.voter.promise_limit() >= state.settings.timing.promise() {
             lease_state.timing = state.settings.timing;
         }
-        let (lease_duration, renew_interval) = (lease_state.timing.lease(), lease_state.timing.renew());
+        let renew_interval = lease_state.timing.renew();
         lease_state.peers.set_interval(renew_interval);
-        // Start, keep or drop the role of lease holder, as the cluster state says.
+        self.update_holder_role(&mut lease_state, state);
+        self.shared.publish(&lease_state);
+        drop(lease_state);
+        self.wake();
+    }
+
+    /// Starts, keeps or drops the role of lease holder, as the cluster state says.
+    fn update_holder_role(&self, lease_state: &mut LeaseState, state: &ClusterState) {
+        let lease_duration = lease_state.timing.lease();
         let held_epoch = lease_state.holder.as_ref().map(Holder::epoch);
-        match (state.holder == Some(me), held_epoch) {
+        match (state.holder == Some(lease_state.me), held_epoch) {
             // This node remains the holder of the same epoch.
             (true, Some(epoch)) if epoch == state.epoch => {
                 if let Some(holder) = lease_state.holder.as_mut() {
@@ -267,9 +264,6 @@ impl Lease {
             // fenced or pledged to reject.
             _ => {}
         }
-        self.shared.publish(&lease_state);
-        drop(lease_state);
-        self.wake();
     }
 
     /// Applies the latest resolved addresses, and starts background lookups for outdated ones. The names of silent
@@ -501,5 +495,17 @@ impl Lease {
         Lease {
             shared: Arc::new(shared),
         }
+    }
+}
+
+/// Updates the key that authenticates the datagrams. A replaced key stays valid for a while.
+fn update_key(lease_state: &mut LeaseState, state: &ClusterState) {
+    let key = Key::derive(&state.cluster_id, state.secrets.replication_password.expose());
+    if let Some(former) = lease_state
+        .key
+        .replace(key.clone())
+        .filter(|former| *former != key)
+    {
+        lease_state.former_key = Some((former, clock::read().plus(FORMER_KEY_GRACE)));
     }
 }

@@ -10,7 +10,7 @@
 //! A `ClockReading` holds two clocks, `boot_ns` and `raw_ns`. A lease ends when either reaches the deadline, hence
 //! `any_reached` and `until_any`. See "The lease" in `docs/safety.md`.
 
-use super::addresses::Addresses;
+use super::addresses::{Addresses, Stamp};
 use super::guard_link::GuardLink;
 use super::status::LeaseStatus;
 use super::wire::{Datagram, Key, Kind};
@@ -144,13 +144,19 @@ impl LeaseState {
             .or(is_at_risk.then(|| deadline.plus(self.suspension)))
     }
 
+    /// Returns the current and the previous holder state, as far as they exist.
+    pub(super) fn holders(&self) -> impl Iterator<Item = &Holder> {
+        self.holder.iter().chain(&self.previous_holder)
+    }
+
+    fn holders_mut(&mut self) -> impl Iterator<Item = &mut Holder> {
+        self.holder.iter_mut().chain(&mut self.previous_holder)
+    }
+
     /// Returns the holder states with a valid lease. There are two during an uninterrupted change of epoch, and the
     /// later deadline then applies.
     fn valid_holders(&self, now: ClockReading) -> impl Iterator<Item = &Holder> {
-        let holders = [self.holder.as_ref(), self.previous_holder.as_ref()]
-            .into_iter()
-            .flatten();
-        holders.filter(move |holder| holder.is_valid(now))
+        self.holders().filter(move |holder| holder.is_valid(now))
     }
 
     /// Returns the latest deadline that a majority of the voters has acknowledged.
@@ -196,11 +202,7 @@ impl LeaseState {
 
     /// Ends this node's leases of `epoch` and earlier epochs.
     pub(super) fn end_up_to(&mut self, epoch: Epoch) {
-        for holder in [self.holder.as_mut(), self.previous_holder.as_mut()]
-            .into_iter()
-            .flatten()
-            .filter(|holder| holder.epoch() <= epoch)
-        {
+        for holder in self.holders_mut().filter(|holder| holder.epoch() <= epoch) {
             holder.end();
         }
     }
@@ -222,9 +224,8 @@ impl LeaseState {
         if !guard_deadline_passed && self.freezes_at_deadline() && self.resumable_deadline(now).is_some() {
             return None;
         }
-        let mut holders: Vec<&mut Holder> = [self.holder.as_mut(), self.previous_holder.as_mut()]
-            .into_iter()
-            .flatten()
+        let mut holders: Vec<&mut Holder> = self
+            .holders_mut()
             .filter(|holder| holder.epoch() > fenced)
             .collect();
         if guard_deadline_passed {
@@ -241,10 +242,8 @@ impl LeaseState {
 
     /// Returns how long this node is bound to epochs below `next`, as a voter or by its own valid lease.
     pub(super) fn bound_for(&self, next: Epoch, now: ClockReading) -> Duration {
-        let own_holders = [self.holder.as_ref(), self.previous_holder.as_ref()]
-            .into_iter()
-            .flatten();
-        let own_deadlines = own_holders
+        let own_deadlines = self
+            .holders()
             .filter(|holder| holder.epoch() < next && holder.is_valid(now))
             .filter_map(Holder::deadline);
         let own_lease_left = own_deadlines
@@ -269,8 +268,12 @@ impl LeaseState {
             INITIAL_RENEW_INTERVAL
         };
         self.next_renewal = now.plus(renew_interval);
-        self.peers
-            .record_sent((renewal.epoch, self.incarnation, renewal.round), now);
+        let stamp = Stamp {
+            epoch: renewal.epoch,
+            incarnation: self.incarnation,
+            round: renewal.round,
+        };
+        self.peers.record_sent(stamp, now);
         // A probe is the renewal of a suspended lease that asks for no promise.
         let promise = if renewal.is_probe {
             Duration::ZERO
@@ -284,33 +287,40 @@ impl LeaseState {
         let restart_notice = restart_by.map(|by| Kind::Restarting {
             timeout: now.until_any(by),
         });
+        self.distribute_renewal(stamp, promise, restart_notice)
+    }
+
+    /// Has this node's own voter answer a renewal directly. Returns the datagrams for the other voters, which get the
+    /// renewal, and any restart notice, at each of their addresses.
+    fn distribute_renewal(
+        &mut self,
+        stamp: Stamp,
+        promise: Duration,
+        restart_notice: Option<Kind>,
+    ) -> Vec<(SocketAddr, Datagram)> {
+        let Stamp {
+            epoch,
+            incarnation,
+            round,
+        } = stamp;
         let mut datagrams = Vec::new();
-        // This node's own voter answers directly. The others get the renewal, and any restart notice, at each of their
-        // addresses.
         for node in self.voters.all() {
             if node == self.me {
-                let answer = self
-                    .voter
-                    .renew(renewal.epoch, self.incarnation, promise, clock::read());
-                if answer == RenewAnswer::Granted {
-                    self.record_acknowledgment(renewal.epoch, renewal.round, node, clock::read());
+                if self.voter.renew(epoch, incarnation, promise, clock::read()) == RenewAnswer::Granted {
+                    self.record_acknowledgment(epoch, round, node, clock::read());
                 }
-            } else {
+                continue;
+            }
+            for kind in std::iter::once(Kind::Renew { promise }).chain(restart_notice) {
                 let datagram = Datagram {
                     from: self.me,
                     to: node,
-                    epoch: renewal.epoch,
-                    round: renewal.round,
-                    incarnation: self.incarnation,
-                    kind: Kind::Renew { promise },
+                    epoch,
+                    round,
+                    incarnation,
+                    kind,
                 };
-                for kind in std::iter::once(datagram.kind).chain(restart_notice) {
-                    datagrams.extend(
-                        self.peers
-                            .addresses_of(node)
-                            .map(|address| (address, Datagram { kind, ..datagram })),
-                    );
-                }
+                datagrams.extend(self.peers.addresses_of(node).map(|address| (address, datagram)));
             }
         }
         datagrams
@@ -367,22 +377,7 @@ impl LeaseState {
         }
         match datagram.kind {
             Kind::Renew { .. } if self.withheld == Some(datagram.epoch) => None,
-            Kind::Renew { promise } => {
-                let answer = self
-                    .voter
-                    .renew(datagram.epoch, datagram.incarnation, promise, now);
-                let kind = match answer {
-                    RenewAnswer::Granted => Kind::Granted,
-                    RenewAnswer::Pledged { to } => Kind::Pledged { to },
-                    RenewAnswer::TooLong => Kind::TooLong,
-                };
-                Some(Datagram {
-                    from: self.me,
-                    to: datagram.from,
-                    kind,
-                    ..datagram
-                })
-            }
+            Kind::Renew { promise } => Some(self.answer_renewal(datagram, promise, now)),
             Kind::Granted if datagram.incarnation == self.incarnation => {
                 self.record_acknowledgment(datagram.epoch, datagram.round, datagram.from, now);
                 None
@@ -403,6 +398,21 @@ impl LeaseState {
             }
             // A refusal is no reason to stop: a majority of the others may still grant it.
             Kind::Granted | Kind::Pledged { .. } | Kind::TooLong => None,
+        }
+    }
+
+    /// Passes another node's renewal to this node's voter, and returns the reply.
+    fn answer_renewal(&mut self, renewal: Datagram, promise: Duration, now: ClockReading) -> Datagram {
+        let kind = match self.voter.renew(renewal.epoch, renewal.incarnation, promise, now) {
+            RenewAnswer::Granted => Kind::Granted,
+            RenewAnswer::Pledged { to } => Kind::Pledged { to },
+            RenewAnswer::TooLong => Kind::TooLong,
+        };
+        Datagram {
+            from: self.me,
+            to: renewal.from,
+            kind,
+            ..renewal
         }
     }
 }

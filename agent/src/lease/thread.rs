@@ -7,7 +7,9 @@
 use super::guard_link::GuardLink;
 use super::pledge::{PledgeError, PledgeFile};
 use super::shared::{Fences, Lease, Shared};
+use super::state::LeaseState;
 use super::wire::{Datagram, LENGTH};
+use agent_core::time::ClockReading;
 use agent_fencing::clock;
 use agent_ports::resolver::AddressCache;
 use nix::poll::{PollFd, PollFlags, ppoll};
@@ -113,30 +115,31 @@ fn run(shared: &Arc<Shared>) {
             let me = lease_state.me;
             lease_state.peers.record_stall(me, lateness);
         }
-        // Handle one datagram, if any has arrived.
-        let Ok((length, from)) = shared.socket.recv_from(&mut buffer) else {
-            continue;
-        };
-        // A check of whether this UDP port is reachable is answered without involving the lease.
-        if let Some(answer) = proto::reachability::answer(&buffer[..length]) {
-            send(shared, from, answer);
-            continue;
+        if let Ok((length, from)) = shared.socket.recv_from(&mut buffer) {
+            handle_datagram(shared, &buffer[..length], from);
         }
-        let mut lease_state = shared.lock();
-        let now = clock::read();
-        // Reply with the key that the sender used, which may be the former one.
-        let Some((datagram, key)) = lease_state.keys(now).find_map(|key| {
-            let datagram = Datagram::decode(&buffer[..length], key)?;
-            Some((datagram, key.clone()))
-        }) else {
-            continue;
-        };
-        let answer = lease_state.receive(datagram, from, now);
-        shared.publish(&lease_state);
-        drop(lease_state);
-        if let Some(answer) = answer {
-            send(shared, from, &answer.encode(&key));
-        }
+    }
+}
+
+/// Handles one received datagram, and sends the reply, if any.
+fn handle_datagram(shared: &Shared, bytes: &[u8], from: SocketAddr) {
+    // A check of whether this UDP port is reachable is answered without involving the lease.
+    if let Some(answer) = proto::reachability::answer(bytes) {
+        send(shared, from, answer);
+        return;
+    }
+    let mut lease_state = shared.lock();
+    let now = clock::read();
+    // Reply with the key that the sender used, which may be the former one.
+    let decoded = lease_state
+        .keys(now)
+        .find_map(|key| Some((Datagram::decode(bytes, key)?, key.clone())));
+    let Some((datagram, key)) = decoded else { return };
+    let answer = lease_state.receive(datagram, from, now);
+    shared.publish(&lease_state);
+    drop(lease_state);
+    if let Some(answer) = answer {
+        send(shared, from, &answer.encode(&key));
     }
 }
 
@@ -162,41 +165,15 @@ fn do_due_work(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
         fencer.on_lease_end(epoch);
     }
     // If a renewal is due, encode its datagrams. They are sent after the lock is released.
-    let mut wait = now.until_any(lease_state.next_renewal);
-    let mut outgoing = Vec::new();
-    if wait.is_zero() {
-        let key = lease_state.key.clone();
-        outgoing = lease_state
-            .renewals(now)
-            .into_iter()
-            .filter_map(|(to, datagram)| Some((to, datagram.encode(key.as_ref()?))))
-            .collect();
-        wait = if outgoing.is_empty() {
-            Duration::MAX
-        } else {
-            now.until_any(lease_state.next_renewal)
-        };
-    }
-    wait = wait.min(
-        match lease_state.holder.is_some() || lease_state.previous_holder.is_some() {
-            true => MAX_WAIT,
-            // Wake at least once per renewal interval, which limits how much of a stall goes unmeasured.
-            false => VOTER_WAIT.min(lease_state.timing.renew()),
-        },
-    );
-    // Wake up no later than the lease expires.
-    for deadline in [lease_state.holder.as_ref(), lease_state.previous_holder.as_ref()]
-        .into_iter()
-        .flatten()
-        .filter_map(|holder| holder.deadline())
-    {
-        let left = now.until_any(deadline);
-        if !left.is_zero() {
-            wait = wait.min(left);
-        }
-    }
-    if lease_state.status().suspended {
-        wait = wait.min(SUSPENDED_WAIT);
+    let is_renewal_due = now.until_any(lease_state.next_renewal).is_zero();
+    let outgoing = match is_renewal_due {
+        true => encode_renewals(&mut lease_state, now),
+        false => Vec::new(),
+    };
+    let mut wait = longest_wait(&lease_state, now);
+    // A due renewal without any datagram means that this node has nothing to send, so there is none to wait for.
+    if !is_renewal_due || !outgoing.is_empty() {
+        wait = wait.min(now.until_any(lease_state.next_renewal));
     }
     shared.publish(&lease_state);
     let guard_socket = lease_state.guard_link.as_ref().and_then(GuardLink::socket);
@@ -205,6 +182,38 @@ fn do_due_work(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
         send(shared, to, &bytes);
     }
     (wait, guard_socket)
+}
+
+/// Starts a renewal round, and returns its signed datagrams with their destinations.
+fn encode_renewals(lease_state: &mut LeaseState, now: ClockReading) -> Vec<(SocketAddr, [u8; LENGTH])> {
+    let renewals = lease_state.renewals(now);
+    let Some(key) = &lease_state.key else {
+        return Vec::new();
+    };
+    renewals
+        .into_iter()
+        .map(|(to, datagram)| (to, datagram.encode(key)))
+        .collect()
+}
+
+/// Returns how long the thread may wait, apart from the next renewal.
+fn longest_wait(lease_state: &LeaseState, now: ClockReading) -> Duration {
+    let mut wait = match lease_state.holders().next() {
+        Some(_) => MAX_WAIT,
+        // Wake at least once per renewal interval, which limits how much of a stall goes unmeasured.
+        None => VOTER_WAIT.min(lease_state.timing.renew()),
+    };
+    // Wake up no later than the lease expires.
+    for deadline in lease_state.holders().filter_map(|holder| holder.deadline()) {
+        let left = now.until_any(deadline);
+        if !left.is_zero() {
+            wait = wait.min(left);
+        }
+    }
+    if lease_state.status().suspended {
+        wait = wait.min(SUSPENDED_WAIT);
+    }
+    wait
 }
 
 fn send(shared: &Shared, to: SocketAddr, bytes: &[u8]) {

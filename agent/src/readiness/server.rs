@@ -1,4 +1,8 @@
-//! The takeover checks of a data node's server, and its comparison with the primary.
+//! The takeover checks of a data node's server: could it be promoted now, and serve the primary's clients?
+//!
+//! Each server publishes a `ServerProfile` of its libraries, locales, client authentication and integrations. A standby
+//! compares its own with the primary's. The primary instead reports its *outage risks*: conditions that will stop it
+//! later.
 
 use super::Group;
 use crate::driver::node::Node;
@@ -162,6 +166,38 @@ impl ServerGroup {
         readiness.record(Check::Replay, replay);
         readiness.record(Check::Slots, slots);
     }
+
+    /// Publishes the parameters that the server's own files set, so that they can be compared between nodes.
+    fn publish_file_parameters(&mut self, node: &Node, state: &ClusterState, server: &Server) {
+        // A data directory that is being copied or restored does not have its final settings yet.
+        let running = node.server.as_ref().filter(|_| server.answers_queries());
+        // Older agents report only the values from ALTER SYSTEM, and would seem to differ.
+        let parameters = running.map(|it| match state.level >= FILE_PARAMETERS_LEVEL {
+            true => self.checks.file_parameters(),
+            false => it.instance.user_settings().alter_system_values(),
+        });
+        node.readiness.set_alter_system(parameters);
+    }
+
+    /// Checks that this node has each integration with which the primary routes its clients.
+    fn compare_integrations(
+        &self,
+        node: &Node,
+        state: &ClusterState,
+        primary: &ServerProfile,
+        readiness: &mut Readiness,
+    ) {
+        // Another site may route its clients in another way.
+        if state
+            .holder
+            .is_some_and(|holder| state.in_different_sites(node.id(), holder))
+        {
+            return;
+        }
+        for check in &primary.integrations {
+            readiness.record(*check, check_integration(*check, &self.integrations, primary));
+        }
+    }
 }
 
 /// Returns whether the old primary is stopping for a switchover, this node has pledged, the new primary does not
@@ -193,15 +229,8 @@ impl Group for ServerGroup {
         }
         let pg = node.observed.borrow().as_ref().map(|(_, pg)| pg.clone());
         let server = pg.as_ref().map_or(&Server::NoData, |pg| &pg.server);
-        // A data directory that is being copied or restored does not have its final settings yet.
-        let running = node.server.as_ref().filter(|_| server.answers_queries());
         let state = node.consensus.state();
-        // Older agents report only the values from ALTER SYSTEM, and would seem to differ.
-        let from_files = running.map(|it| match state.level >= FILE_PARAMETERS_LEVEL {
-            true => self.checks.file_parameters(),
-            false => it.instance.user_settings().alter_system_values(),
-        });
-        node.readiness.set_alter_system(from_files);
+        self.publish_file_parameters(node, &state, server);
         let primary = self.primary_profile(node, &state, &node.reports.view());
         let known_primary = primary.as_ref().ok().and_then(Option::as_deref);
         let mut readiness = Readiness::default();
@@ -233,15 +262,7 @@ impl Group for ServerGroup {
         };
         if let Some(primary) = known_primary {
             readiness.record(Check::Clients, clients.compare(&profile, primary));
-            // Another site may route its clients in another way.
-            if !state
-                .holder
-                .is_some_and(|holder| state.in_different_sites(node.id(), holder))
-            {
-                for check in &primary.integrations {
-                    readiness.record(*check, check_integration(*check, &self.integrations, primary));
-                }
-            }
+            self.compare_integrations(node, &state, primary, &mut readiness);
         }
         node.readiness.set_profile(profile);
         readiness

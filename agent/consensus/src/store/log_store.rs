@@ -31,46 +31,24 @@ impl LogStore {
         mut directory: Box<dyn Directory>,
         may_create: bool,
     ) -> Result<(LogStore, DiskWorker, Option<Snapshot>), OpenError> {
-        let (log_path, snapshot_path) = (
-            directory.display_path(LOG_FILE),
-            directory.display_path(SNAPSHOT_FILE),
-        );
-        let failed = |what, path: &str| {
-            let path = path.to_owned();
-            move |source| OpenError::Io { what, path, source }
-        };
-        let incomplete = |path: &str, why: &str| OpenError::Incomplete {
-            path: path.to_owned(),
-            why: why.to_owned(),
-        };
-
-        let snapshot = match directory
-            .read(SNAPSHOT_FILE)
-            .map_err(failed("could not read", &snapshot_path))?
-        {
-            Some(bytes) => Some(snapshot_file::read(&bytes, &snapshot_path)?),
-            None => None,
-        };
-        let bytes = match directory
+        let log_path = directory.display_path(LOG_FILE);
+        let snapshot_path = directory.display_path(SNAPSHOT_FILE);
+        let snapshot = read_snapshot(directory.as_mut(), &snapshot_path)?;
+        let stored_log = directory
             .read(LOG_FILE)
-            .map_err(failed("could not read", &log_path))?
-        {
+            .map_err(failed("could not read", &log_path))?;
+        let bytes = match stored_log {
             Some(bytes) => bytes,
-            None if !may_create || snapshot.is_some() => {
+            None if may_create && snapshot.is_none() => create_log(directory.as_mut(), &log_path)?,
+            None => {
                 return Err(incomplete(
                     &log_path,
                     "Raft log is missing, so the votes of this node are lost",
                 ));
             }
-            None => {
-                let header = frame::header(content::MAGIC).to_vec();
-                directory
-                    .replace(LOG_FILE, &header)
-                    .map_err(failed("could not create", &log_path))?;
-                header
-            }
         };
         let (content, valid_len) = LogContent::read(&bytes, &log_path)?;
+        // The last entry that the snapshot covers.
         let covered = snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
         if content.purged > covered {
             return Err(incomplete(
@@ -99,15 +77,12 @@ impl LogStore {
             covered,
             Arc::clone(&health),
         );
-        Ok((
-            LogStore {
-                content,
-                jobs,
-                health,
-            },
-            worker,
-            snapshot,
-        ))
+        let store = LogStore {
+            content,
+            jobs,
+            health,
+        };
+        Ok((store, worker, snapshot))
     }
 
     /// Returns the queue of the disk thread.
@@ -138,6 +113,35 @@ impl LogStore {
 
     async fn write(&self, records: Vec<proto::peer::Record>) -> io::Result<()> {
         self.jobs.perform(|done| Task::Write { records, done }).await
+    }
+}
+
+fn read_snapshot(directory: &mut dyn Directory, path: &str) -> Result<Option<Snapshot>, OpenError> {
+    let bytes = directory
+        .read(SNAPSHOT_FILE)
+        .map_err(failed("could not read", path))?;
+    bytes.map(|bytes| snapshot_file::read(&bytes, path)).transpose()
+}
+
+/// Creates an empty log file, and returns its content.
+fn create_log(directory: &mut dyn Directory, path: &str) -> Result<Vec<u8>, OpenError> {
+    let header = frame::header(content::MAGIC).to_vec();
+    directory
+        .replace(LOG_FILE, &header)
+        .map_err(failed("could not create", path))?;
+    Ok(header)
+}
+
+/// Returns the conversion of an I/O error on the file `path`. `what` begins the message.
+fn failed(what: &'static str, path: &str) -> impl FnOnce(io::Error) -> OpenError {
+    let path = path.to_owned();
+    move |source| OpenError::Io { what, path, source }
+}
+
+fn incomplete(path: &str, why: &str) -> OpenError {
+    OpenError::Incomplete {
+        path: path.to_owned(),
+        why: why.to_owned(),
     }
 }
 

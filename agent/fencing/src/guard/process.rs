@@ -143,9 +143,22 @@ struct Guard<'a> {
     agents: Vec<Socket>,
     /// Since when no agent has been connected and the guard has been unarmed.
     idle_since: Option<Instant>,
-    /// The time of the last failed kill, and the delay before the next attempt.
-    failed_kill: Option<(Instant, Duration)>,
+    failed_kill: Option<FailedKill>,
     log: Log,
+}
+
+/// The last attempt to kill the server, if it has failed.
+#[derive(Clone, Copy)]
+struct FailedKill {
+    at: Instant,
+    /// The delay before the next attempt.
+    retry_delay: Duration,
+}
+
+impl FailedKill {
+    fn time_until_retry(self) -> Duration {
+        self.retry_delay.saturating_sub(self.at.elapsed())
+    }
 }
 
 impl Guard<'_> {
@@ -155,8 +168,10 @@ impl Guard<'_> {
         let epoch_to_kill = self.guard_state.kill_due((self.hooks.now)());
         let is_waiting_to_retry = self
             .failed_kill
-            .is_some_and(|(since, pause)| since.elapsed() < pause);
-        if let Some(epoch) = epoch_to_kill.filter(|_| !is_waiting_to_retry) {
+            .is_some_and(|failed| !failed.time_until_retry().is_zero());
+        if let Some(epoch) = epoch_to_kill
+            && !is_waiting_to_retry
+        {
             self.kill_server(epoch);
         }
         let is_idle = self.agents.is_empty() && self.guard_state.armed().is_none();
@@ -167,15 +182,23 @@ impl Guard<'_> {
         {
             return false;
         }
-        // Sleep until the next deadline, the next retry of a failed kill, or a message.
-        let wait = match (
-            self.guard_state.time_until_action((self.hooks.now)()),
-            self.failed_kill,
-        ) {
-            (Some(_), Some((since, pause))) => pause.saturating_sub(since.elapsed()),
-            (Some(remaining), None) => remaining.min(MAX_ARMED_WAIT),
-            (None, _) => IDLE_TIMEOUT,
+        self.serve_agents(self.time_until_work())
+    }
+
+    /// Returns the time until the next deadline, or the next retry of a failed kill.
+    fn time_until_work(&self) -> Duration {
+        let Some(remaining) = self.guard_state.time_until_action((self.hooks.now)()) else {
+            return IDLE_TIMEOUT;
         };
+        match self.failed_kill {
+            Some(failed) => failed.time_until_retry(),
+            None => remaining.min(MAX_ARMED_WAIT),
+        }
+    }
+
+    /// Waits for at most `wait` for connections and frames, and handles them. Returns `false` if an agent has asked the
+    /// guard to exit.
+    fn serve_agents(&mut self, wait: Duration) -> bool {
         // `ready` has one flag for the listener, followed by one for each agent.
         let ready = wait_until_readable(&self.listener, &self.agents, wait);
         // Accept a new agent if the listener is ready. Then serve the readable agents, and keep those still connected.
@@ -221,63 +244,73 @@ impl Guard<'_> {
             if frame == Frame::Retire {
                 return ReadOutcome::Retire;
             }
-            // Before arming for a new epoch, locate the server's processes again.
-            if let Frame::Arm { epoch, .. } = frame
-                && self
-                    .guard_state
-                    .armed()
-                    .is_none_or(|(armed_epoch, _)| armed_epoch != epoch)
-            {
-                (self.hooks.locate_server)();
-            }
-            let now = (self.hooks.now)();
-            match frame {
-                // Set the deadline. `arm` returns whether a frozen server may be thawed.
-                Frame::Arm { epoch, until } => {
-                    let was_frozen = self.guard_state.is_frozen();
-                    if self.guard_state.arm(epoch, until, now) {
-                        self.hooks.freezer.thaw();
-                        if was_frozen {
-                            self.log.write(
-                                Level::INFO,
-                                format!("lease of epoch {epoch} was renewed: resumed the server"),
-                            );
-                        }
-                    }
-                }
-                // Defer the kill until `kill_at`, which requires a working freezer. A `kill_at` that either lease clock
-                // has reached only cancels a deferral, and needs no freezer.
-                Frame::Defer { epoch, kill_at }
-                    if now.any_reached(kill_at) || self.hooks.freezer.is_available() =>
-                {
-                    self.guard_state.defer(epoch, kill_at, now);
-                }
-                // The agent reports that the server has stopped.
-                Frame::Disarm { epoch } => {
-                    self.failed_kill = None;
-                    let was_frozen = self.guard_state.is_frozen();
-                    self.guard_state.record_stop(epoch);
-                    // The remaining processes of a server that was shut down serve no clients, and may finish.
-                    if was_frozen && !self.guard_state.is_frozen() {
-                        self.hooks.freezer.thaw();
-                    }
-                }
-                // A ping, a deferral without a freezer and any other frame change nothing, and only get a reply.
-                _ => {}
-            }
-            self.freeze_if_due();
-            // Confirm a deferral that is in effect. Answer everything else with the current status.
-            let reply = match (frame, self.guard_state.armed()) {
-                (Frame::Defer { .. }, Some((epoch, _))) if self.guard_state.is_deferred(now) => {
-                    Frame::Deferred {
-                        epoch,
-                        is_frozen: self.guard_state.is_frozen(),
-                    }
-                }
-                _ => self.status_frame(),
-            };
+            let reply = self.handle_frame(frame);
             // An agent that is not reading notices the missing reply by its own timeout.
             let _ = agent.send(&reply.encode());
+        }
+    }
+
+    /// Acts on one frame, and returns the reply.
+    fn handle_frame(&mut self, frame: Frame) -> Frame {
+        // Before arming for a new epoch, locate the server's processes again.
+        if let Frame::Arm { epoch, .. } = frame
+            && self
+                .guard_state
+                .armed()
+                .is_none_or(|(armed_epoch, _)| armed_epoch != epoch)
+        {
+            (self.hooks.locate_server)();
+        }
+        let now = (self.hooks.now)();
+        match frame {
+            Frame::Arm { epoch, until } => self.arm(epoch, until, now),
+            Frame::Defer { epoch, kill_at } => self.defer(epoch, kill_at, now),
+            Frame::Disarm { epoch } => self.disarm(epoch),
+            // A ping and any other frame change nothing, and only get a reply.
+            _ => {}
+        }
+        self.freeze_if_due();
+        // Confirm a deferral that is in effect. Answer everything else with the current status.
+        match (frame, self.guard_state.armed()) {
+            (Frame::Defer { .. }, Some((epoch, _))) if self.guard_state.is_deferred(now) => Frame::Deferred {
+                epoch,
+                is_frozen: self.guard_state.is_frozen(),
+            },
+            _ => self.status_frame(),
+        }
+    }
+
+    /// Sets the deadline, and thaws the server if that allows it to run.
+    fn arm(&mut self, epoch: Epoch, until: ClockReading, now: ClockReading) {
+        let was_frozen = self.guard_state.is_frozen();
+        let may_thaw = self.guard_state.arm(epoch, until, now);
+        if may_thaw {
+            self.hooks.freezer.thaw();
+            if was_frozen {
+                self.log.write(
+                    Level::INFO,
+                    format!("lease of epoch {epoch} was renewed: resumed the server"),
+                );
+            }
+        }
+    }
+
+    /// Defers the kill until `kill_at`, which requires a working freezer. A `kill_at` that either lease clock has
+    /// reached only cancels a deferral, and needs no freezer.
+    fn defer(&mut self, epoch: Epoch, kill_at: ClockReading, now: ClockReading) {
+        if now.any_reached(kill_at) || self.hooks.freezer.is_available() {
+            self.guard_state.defer(epoch, kill_at, now);
+        }
+    }
+
+    /// Records the agent's report that the server of `epoch` has stopped.
+    fn disarm(&mut self, epoch: Epoch) {
+        self.failed_kill = None;
+        let was_frozen = self.guard_state.is_frozen();
+        self.guard_state.record_stop(epoch);
+        // The remaining processes of a server that was shut down serve no clients, and may finish.
+        if was_frozen && !self.guard_state.is_frozen() {
+            self.hooks.freezer.thaw();
         }
     }
 
@@ -344,8 +377,13 @@ impl Guard<'_> {
                 }
             }
             Err(why) => {
-                let pause = self.failed_kill.map_or(MIN_RETRY_DELAY, |(_, pause)| pause * 2);
-                self.failed_kill = Some((Instant::now(), pause.min(MAX_RETRY_DELAY)));
+                let delay = self
+                    .failed_kill
+                    .map_or(MIN_RETRY_DELAY, |failed| failed.retry_delay * 2);
+                self.failed_kill = Some(FailedKill {
+                    at: Instant::now(),
+                    retry_delay: delay.min(MAX_RETRY_DELAY),
+                });
                 self.log.write(
                     Level::WARN,
                     format!("could not fence the server after the lease of epoch {epoch} expired: {why}"),

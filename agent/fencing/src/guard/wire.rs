@@ -12,6 +12,18 @@ const VERSION: u32 = 1;
 /// The length of every frame in bytes.
 pub const FRAME_LEN: usize = 32;
 
+/// The number of each kind of frame.
+const PING: u32 = 1;
+/// See [`Frame::Defer`]. Its epoch, which is never zero, distinguishes it from a ping.
+const DEFER: u32 = PING;
+const ARM: u32 = 2;
+const DISARM: u32 = 3;
+const RETIRE: u32 = 4;
+const ARMED: u32 = 5;
+const IDLE: u32 = 6;
+const DEFERRED: u32 = 7;
+const DEFERRED_AND_FROZEN: u32 = 8;
+
 /// A message between the agent and the guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Frame {
@@ -39,14 +51,15 @@ impl Frame {
     pub fn encode(self) -> [u8; FRAME_LEN] {
         let none = ClockReading::default();
         let (kind, epoch, until) = match self {
-            Frame::Ping => (1_u32, Epoch(0), none),
-            Frame::Arm { epoch, until } => (2, epoch, until),
-            Frame::Disarm { epoch } => (3, epoch, none),
-            Frame::Retire => (4, Epoch(0), none),
-            Frame::Armed { epoch, until } => (5, epoch, until),
-            Frame::Idle { fenced } => (6, fenced, none),
-            Frame::Defer { epoch, kill_at } => (1, epoch, kill_at),
-            Frame::Deferred { epoch, is_frozen } => (7 + u32::from(is_frozen), epoch, none),
+            Frame::Ping => (PING, Epoch(0), none),
+            Frame::Arm { epoch, until } => (ARM, epoch, until),
+            Frame::Disarm { epoch } => (DISARM, epoch, none),
+            Frame::Retire => (RETIRE, Epoch(0), none),
+            Frame::Armed { epoch, until } => (ARMED, epoch, until),
+            Frame::Idle { fenced } => (IDLE, fenced, none),
+            Frame::Defer { epoch, kill_at } => (DEFER, epoch, kill_at),
+            Frame::Deferred { epoch, is_frozen } if is_frozen => (DEFERRED_AND_FROZEN, epoch, none),
+            Frame::Deferred { epoch, .. } => (DEFERRED, epoch, none),
         };
         let mut bytes = [0; FRAME_LEN];
         bytes[..4].copy_from_slice(&VERSION.to_le_bytes());
@@ -69,19 +82,19 @@ impl Frame {
             raw_ns: u64_at(24),
         };
         match (u32_at(0), u32_at(4)) {
-            (VERSION, 1) if epoch == Epoch(0) => Some(Frame::Ping),
-            (VERSION, 1) => Some(Frame::Defer {
+            (VERSION, PING) if epoch == Epoch(0) => Some(Frame::Ping),
+            (VERSION, DEFER) => Some(Frame::Defer {
                 epoch,
                 kill_at: until,
             }),
-            (VERSION, 2) => Some(Frame::Arm { epoch, until }),
-            (VERSION, 3) => Some(Frame::Disarm { epoch }),
-            (VERSION, 4) => Some(Frame::Retire),
-            (VERSION, 5) => Some(Frame::Armed { epoch, until }),
-            (VERSION, 6) => Some(Frame::Idle { fenced: epoch }),
-            (VERSION, kind @ (7 | 8)) => Some(Frame::Deferred {
+            (VERSION, ARM) => Some(Frame::Arm { epoch, until }),
+            (VERSION, DISARM) => Some(Frame::Disarm { epoch }),
+            (VERSION, RETIRE) => Some(Frame::Retire),
+            (VERSION, ARMED) => Some(Frame::Armed { epoch, until }),
+            (VERSION, IDLE) => Some(Frame::Idle { fenced: epoch }),
+            (VERSION, kind @ (DEFERRED | DEFERRED_AND_FROZEN)) => Some(Frame::Deferred {
                 epoch,
-                is_frozen: kind == 8,
+                is_frozen: kind == DEFERRED_AND_FROZEN,
             }),
             _ => None,
         }

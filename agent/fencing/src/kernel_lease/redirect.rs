@@ -3,8 +3,15 @@
 //! expire, sees the packets after the translation, so it guards them as usual.
 //!
 //! ```text
-//! chain prerouting { type nat hook prerouting priority dstnat; ip daddr 10.0.0.1 tcp dport 5432 tcp flags syn dnat to
-//! :5433 } chain output     { type nat hook output priority dstnat;     ...the same... } ```
+//! chain prerouting {
+//!     type nat hook prerouting priority dstnat
+//!     ip daddr 10.0.0.1 tcp dport 5432 tcp flags syn dnat to :5433
+//! }
+//! chain output {
+//!     type nat hook output priority dstnat
+//!     ...the same rule...
+//! }
+//! ```
 
 use super::expression::{Expressions, Port};
 use super::message::Messages;
@@ -27,6 +34,13 @@ pub struct Redirect {
 
 /// The depths at which a control group is matched. A container cannot see the depth that the kernel counts.
 const GROUP_LEVELS: std::ops::RangeInclusive<u32> = 2..=10;
+
+/// A control group, and the depth in the hierarchy at which to look for it.
+#[derive(Clone, Copy)]
+struct ControlGroup {
+    level: u32,
+    id: u64,
+}
 
 /// The redirects of one agent.
 #[derive(Debug, Clone)]
@@ -89,22 +103,30 @@ impl Redirects {
                 ("prerouting", libc::NF_INET_PRE_ROUTING),
                 ("output", libc::NF_INET_LOCAL_OUT),
             ] {
-                self.chain(m, chain, hook);
+                self.add_chain(m, chain, hook);
                 for redirect in redirects {
-                    match redirect.control_group {
-                        None => self.rule(m, chain, *redirect, None),
-                        Some(id) if hook == libc::NF_INET_LOCAL_OUT => {
-                            GROUP_LEVELS.for_each(|level| self.rule(m, chain, *redirect, Some((level, id))));
-                        }
-                        Some(_) => {}
-                    }
+                    self.add_redirect(m, chain, hook, *redirect);
                 }
             }
         });
         Netlink::open()?.request(&messages, |_| {})
     }
 
-    fn chain(&self, m: &mut Messages, name: &str, hook: i32) {
+    /// Adds the rules for one redirect to the chain at the netfilter hook `hook`.
+    fn add_redirect(&self, m: &mut Messages, chain: &str, hook: i32, redirect: Redirect) {
+        match redirect.control_group {
+            None => self.add_rule(m, chain, redirect, None),
+            Some(id) if hook == libc::NF_INET_LOCAL_OUT => {
+                for level in GROUP_LEVELS {
+                    self.add_rule(m, chain, redirect, Some(ControlGroup { level, id }));
+                }
+            }
+            // Only local connections, which pass the output hook, belong to a control group.
+            Some(_) => {}
+        }
+    }
+
+    fn add_chain(&self, m: &mut Messages, name: &str, hook: i32) {
         m.change(message::NEWCHAIN, libc::NLM_F_CREATE, |m| {
             m.text(nf::NFTA_CHAIN_TABLE, &self.table);
             m.text(nf::NFTA_CHAIN_NAME, name);
@@ -116,7 +138,7 @@ impl Redirects {
         });
     }
 
-    fn rule(&self, m: &mut Messages, chain: &str, redirect: Redirect, group: Option<(u32, u64)>) {
+    fn add_rule(&self, m: &mut Messages, chain: &str, redirect: Redirect, group: Option<ControlGroup>) {
         m.change(message::NEWRULE, libc::NLM_F_CREATE | libc::NLM_F_APPEND, |m| {
             m.text(nf::NFTA_RULE_TABLE, &self.table);
             m.text(nf::NFTA_RULE_CHAIN, chain);
@@ -127,7 +149,7 @@ impl Redirects {
                     address if address.is_unspecified() => rule.is_for_this_host(),
                     address => rule.server_address_is(Port::Destination, address),
                 };
-                if let Some((level, id)) = group {
+                if let Some(ControlGroup { level, id }) = group {
                     rule.control_group_is(level, id);
                 }
                 // Match only SYN packets, because connection tracking treats the first packet that it sees of an older

@@ -12,8 +12,10 @@
 //! set until_a, until_b { type inet_service; flags timeout; }   # the port, while the kernel's timer runs
 //! chain turn_a { tcp dport @until_a accept; tcp sport @until_a accept; }      # and turn_b
 //! set suspended { type inet_service; flags timeout; }    # the port, while an expired lease may resume
-//! chain held_requests { tcp dport != @armed accept; tcp dport vmap @lease; tcp flags rst accept; drop }   # and
-//! held_replies chain requests {
+//! chain held_requests {                                  # and held_replies
+//!     tcp dport != @armed accept; tcp dport vmap @lease; tcp flags rst accept; drop
+//! }
+//! chain requests {
 //!     tcp dport @suspended tcp flags ! syn jump held_requests
 //!     tcp dport != @armed accept
 //!     tcp dport vmap @lease
@@ -48,6 +50,17 @@ const SUSPENDED: &str = "suspended";
 const CREATE: i32 = libc::NLM_F_CREATE;
 /// Fails if the object already exists.
 const CREATE_NEW: i32 = libc::NLM_F_CREATE | libc::NLM_F_EXCL;
+
+/// The purpose of a set, which contains at most the server's port.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SetKind {
+    /// The port stays until it is deleted.
+    Flag,
+    /// The kernel removes the port after a timeout.
+    Timer,
+    /// The port maps to a verdict, such as a jump to a chain.
+    VerdictMap,
+}
 
 /// One of the two alternating timers. One is active while the other is being set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,12 +109,18 @@ impl TableId {
     pub(super) fn install_rules(&self, m: &mut Messages) {
         // Delete the existing rules first.
         reset_rules(m, &self.table);
-        // Add the sets, and one chain per timer. The arguments of `add_set` are a number that identifies the set within
-        // this batch, its name, its nftables flags, and whether it is a map to verdicts.
-        self.add_set(m, 1, ARMED, 0, false);
-        self.add_set(m, 2, LEASE, libc::NFT_SET_MAP as u32, true);
+        self.add_set(m, 1, ARMED, SetKind::Flag);
+        self.add_set(m, 2, LEASE, SetKind::VerdictMap);
+        self.add_timers(m);
+        self.add_decision_chains(m);
+        self.add_hooks(m);
+        self.add_suspension(m);
+    }
+
+    /// Adds a set and a chain for each timer. The chain accepts the server's packets while its timer runs.
+    fn add_timers(&self, m: &mut Messages) {
         for (id, slot) in [(3, TimerSlot::A), (4, TimerSlot::B)] {
-            self.add_set(m, id, slot.set_name(), libc::NFT_SET_TIMEOUT as u32, false);
+            self.add_set(m, id, slot.set_name(), SetKind::Timer);
             self.add_chain(m, slot.chain(), None);
             for direction in [Port::Destination, Port::Source] {
                 self.append_rule(m, slot.chain(), None, |e| {
@@ -109,9 +128,11 @@ impl TableId {
                 });
             }
         }
-        // Add the chains that decide on packets to the server (`requests`) and from it (`replies`).
-        let (requests, replies) = (Port::Destination, Port::Source);
-        for (chain, direction) in [("requests", requests), ("replies", replies)] {
+    }
+
+    /// Adds the chains that decide on packets to the server (`requests`) and from it (`replies`).
+    fn add_decision_chains(&self, m: &mut Messages) {
+        for (chain, direction) in [("requests", Port::Destination), ("replies", Port::Source)] {
             self.add_chain(m, chain, None);
             self.append_rule(m, chain, Some("a standby serves without a lease"), |e| {
                 e.port_not_in(direction, ARMED).accept();
@@ -133,10 +154,13 @@ impl TableId {
             Some("the kernel refused to rewrite the reply"),
             |e| e.discard(),
         );
-        // Send the server's traffic to those chains.
+    }
+
+    /// Sends the server's traffic to the chains `requests` and `replies`.
+    fn add_hooks(&self, m: &mut Messages) {
         let hooks = [
-            ("input", libc::NF_INET_LOCAL_IN, requests, "requests"),
-            ("output", libc::NF_INET_LOCAL_OUT, replies, "replies"),
+            ("input", libc::NF_INET_LOCAL_IN, Port::Destination, "requests"),
+            ("output", libc::NF_INET_LOCAL_OUT, Port::Source, "replies"),
         ];
         for (chain, hook, direction, target) in hooks {
             self.add_chain(m, chain, Some(hook));
@@ -147,12 +171,11 @@ impl TableId {
                 e.port_is(direction, self.port).jump(target);
             });
         }
-        self.add_suspension(m);
     }
 
     /// Adds the rules that drop packets instead of resetting their connections.
     fn add_suspension(&self, m: &mut Messages) {
-        self.add_set(m, 5, SUSPENDED, libc::NFT_SET_TIMEOUT as u32, false);
+        self.add_set(m, 5, SUSPENDED, SetKind::Timer);
         for (chain, held_chain, direction) in [
             ("requests", "held_requests", Port::Destination),
             ("replies", "held_replies", Port::Source),
@@ -261,8 +284,13 @@ impl TableId {
         });
     }
 
-    /// Adds a set of ports. With `is_verdict_map`, it is a map from ports to verdicts.
-    fn add_set(&self, m: &mut Messages, id: u32, name: &str, flags: u32, is_verdict_map: bool) {
+    /// Adds a set of ports. `id` identifies it within this batch.
+    fn add_set(&self, m: &mut Messages, id: u32, name: &str, kind: SetKind) {
+        let flags = match kind {
+            SetKind::Flag => 0,
+            SetKind::Timer => libc::NFT_SET_TIMEOUT as u32,
+            SetKind::VerdictMap => libc::NFT_SET_MAP as u32,
+        };
         m.change(message::NEWSET, CREATE, |m| {
             m.text(nf::NFTA_SET_TABLE, &self.table);
             m.text(nf::NFTA_SET_NAME, name);
@@ -270,7 +298,7 @@ impl TableId {
             m.number(nf::NFTA_SET_KEY_TYPE, nf::NFT_TYPE_INET_SERVICE);
             // A port has two bytes.
             m.number(nf::NFTA_SET_KEY_LEN, 2);
-            if is_verdict_map {
+            if kind == SetKind::VerdictMap {
                 m.number(nf::NFTA_SET_DATA_TYPE, nf::NFT_DATA_VERDICT);
             }
             m.number(nf::NFTA_SET_ID, id);

@@ -234,8 +234,10 @@ impl Shared {
             let outcome = apply_with_repair(&mut filter, state);
             let took = began.elapsed();
             // Pass `keep_until` to the filter only when it has changed.
-            if std::mem::replace(&mut last_keep_until, request.keep_until) != request.keep_until
-                && let Some(until) = last_keep_until
+            let has_changed = last_keep_until != request.keep_until;
+            last_keep_until = request.keep_until;
+            if has_changed
+                && let Some(until) = request.keep_until
                 && let Err(error) = filter.keep_connections(until)
             {
                 tracing::warn!(%error, "could not protect client connections during a suspension");
@@ -245,36 +247,15 @@ impl Shared {
             {
                 tracing::warn!(%error, "could not remove the nftables table of the kernel lease");
             }
-            // A deadline that is too close has closed the filter, which completes the request. Other errors are
-            // retried.
-            let must_retry = !matches!(outcome, Ok(()) | Err(KernelLeaseError::TooLate));
+            let is_done = is_complete(&outcome);
             self.status.send_modify(|status| {
-                let last_error = outcome.err();
-                if last_error != status.last_error
-                    && let Some(error) = &last_error
-                {
-                    tracing::warn!(%error, "could not update the kernel lease");
-                }
                 status.protected = filter.is_protected();
-                if !must_retry {
-                    status.request = request.number;
-                    // The only possible error here is `TooLate`.
-                    status.state = if last_error.is_some() {
-                        FilterState::Closed
-                    } else {
-                        request.desired
-                    };
-                }
-                if last_error.is_none() && matches!(request.desired, FilterState::OpenUntil(_)) {
-                    status.renewals += 1;
-                    status.slowest = status.slowest.max(took);
-                }
-                status.last_error = last_error;
+                status.record_attempt(&request, outcome, took);
             });
-            if must_retry {
-                std::thread::sleep(RETRY_DELAY);
-            } else {
+            if is_done {
                 applied_number = request.number;
+            } else {
+                std::thread::sleep(RETRY_DELAY);
             }
         }
     }
@@ -286,6 +267,39 @@ impl Shared {
             request = self.wake.wait(request).unwrap_or_else(PoisonError::into_inner);
         }
         *request
+    }
+}
+
+/// Returns whether a request needs no retry. A deadline that is too close has closed the filter, which completes it.
+fn is_complete(outcome: &Result<(), KernelLeaseError>) -> bool {
+    matches!(outcome, Ok(()) | Err(KernelLeaseError::TooLate))
+}
+
+impl FilterStatus {
+    /// Records the outcome of one attempt to apply `request`, which lasted `took`. Logs an error unless it repeats.
+    fn record_attempt(
+        &mut self,
+        request: &FilterRequest,
+        outcome: Result<(), KernelLeaseError>,
+        took: Duration,
+    ) {
+        if let Err(error) = &outcome
+            && self.last_error.as_ref() != Some(error)
+        {
+            tracing::warn!(%error, "could not update the kernel lease");
+        }
+        if is_complete(&outcome) {
+            self.request = request.number;
+            self.state = match outcome {
+                Ok(()) => request.desired,
+                Err(_) => FilterState::Closed,
+            };
+        }
+        if outcome.is_ok() && matches!(request.desired, FilterState::OpenUntil(_)) {
+            self.renewals += 1;
+            self.slowest = self.slowest.max(took);
+        }
+        self.last_error = outcome.err();
     }
 }
 

@@ -76,33 +76,10 @@ async fn run(
         program: device.display_name(),
         detail: error.to_string(),
     };
-    let mut command = Command::new(program);
-    command
-        .args(arguments)
-        .env_clear()
-        .env(
-            "PATH",
-            "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
-        )
-        .env("PGCTL_FENCE_NODE", &device.node)
-        .env("PGCTL_FENCE_ACTION", action)
-        .current_dir("/")
-        // Use a separate process group, so that its children can be killed with it.
-        .process_group(0)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true);
+    let mut command = fence_command(program, arguments, &device.node, action);
     let mut child = command.spawn().map_err(not_started)?;
     let process_group = child.id().and_then(|id| i32::try_from(id).ok());
-    // A fence agent gets its options on standard input, and a custom command gets no input.
-    let mut stdin_text = String::new();
-    if matches!(device.method, FenceMethod::Agent { .. }) {
-        for (name, value) in options {
-            stdin_text.push_str(&format!("{name}={value}\n"));
-        }
-        stdin_text.push_str(&format!("nodename={}\naction={action}\n", device.node));
-    }
+    let stdin_text = standard_input(device, action);
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let work = async {
         if let Some(mut stdin) = stdin {
@@ -131,6 +108,40 @@ async fn run(
         .map(|(_, value)| value.as_str());
     let output = excerpt::excerpt(&output, secrets);
     Ok((status, redact::program_output(&output, program, arguments)))
+}
+
+/// Prepares `program` with a minimal environment, which names the node and the action.
+fn fence_command(program: &Path, arguments: &[String], node: &str, action: &str) -> Command {
+    let mut command = Command::new(program);
+    command
+        .args(arguments)
+        .env_clear()
+        .env(
+            "PATH",
+            "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+        )
+        .env("PGCTL_FENCE_NODE", node)
+        .env("PGCTL_FENCE_ACTION", action)
+        .current_dir("/")
+        // Use a separate process group, so that its children can be killed with it.
+        .process_group(0)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
+    command
+}
+
+/// Returns the program's input. A fence agent gets its options and the action, and a custom command gets nothing.
+fn standard_input(device: &FenceDevice, action: &str) -> String {
+    let mut text = String::new();
+    if let FenceMethod::Agent { options, .. } = &device.method {
+        for (name, value) in options {
+            text.push_str(&format!("{name}={value}\n"));
+        }
+        text.push_str(&format!("nodename={}\naction={action}\n", device.node));
+    }
+    text
 }
 
 /// Reads to the end, so that the program never blocks on a full pipe, but keeps only about `MAX_OUTPUT_BYTES`.

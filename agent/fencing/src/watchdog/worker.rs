@@ -31,8 +31,14 @@ pub(super) struct WatchdogWorker {
     armed: Option<Epoch>,
     /// Computed by the next step if `None`, which it is at the start and after `timeout_s` has changed.
     limits: Option<KeepaliveLimits>,
-    /// The last device error, and the time before which the device is not retried.
-    failure: Option<(String, ClockReading)>,
+    failure: Option<DeviceFailure>,
+}
+
+/// The last device error.
+struct DeviceFailure {
+    message: String,
+    /// The device is not tried again before this time.
+    retry_at: ClockReading,
 }
 
 /// How long after a renewal keepalives may be sent, for the current timing parameters.
@@ -41,10 +47,16 @@ struct KeepaliveLimits {
     timing: Timing,
     /// `None` if the device's timeout does not fit `timing`.
     keepalive_window: Option<Duration>,
-    /// The time of the last timing change, and the keepalive window before it. New parameters apply only to renewals
-    /// sent afterward. Until such a renewal is confirmed, the voters may allow a failover as early as the old
-    /// parameters permit.
-    previous: Option<(ClockReading, Option<Duration>)>,
+    last_change: Option<TimingChange>,
+}
+
+/// A change of the timing parameters. New parameters apply only to renewals sent afterward. Until such a renewal is
+/// confirmed, the voters may allow a failover as early as the old parameters permit.
+#[derive(Clone, Copy)]
+struct TimingChange {
+    at: ClockReading,
+    /// The keepalive window before the change.
+    previous_window: Option<Duration>,
 }
 
 impl WatchdogWorker {
@@ -52,11 +64,9 @@ impl WatchdogWorker {
         // A missing device is recorded with a retry time of zero, because it may appear before the first attempt to arm
         // it.
         let missing = device.check_available().err();
-        let failure = missing.map(|error| {
-            (
-                describe_device_error(&device.name(), &error),
-                ClockReading::default(),
-            )
+        let failure = missing.map(|error| DeviceFailure {
+            message: describe_device_error(&device.name(), &error),
+            retry_at: ClockReading::default(),
         });
         WatchdogWorker {
             claim: DeviceClaim::Sole,
@@ -130,7 +140,7 @@ impl WatchdogWorker {
             .map(|limits| describe_timing_mismatch(&limits.timing, self.timeout_s));
         let (state, detail) = match (self.armed, &self.failure, timing_mismatch) {
             (Some(_), ..) => (WatchdogState::Armed, name),
-            (None, Some((failure, _)), _) => (WatchdogState::Absent, failure.clone()),
+            (None, Some(failure), _) => (WatchdogState::Absent, failure.message.clone()),
             (None, None, Some(why)) => (WatchdogState::Absent, why),
             (None, None, None) => (WatchdogState::Ready, name),
         };
@@ -150,26 +160,26 @@ impl WatchdogWorker {
         let limits = self.limits.get_or_insert_with(|| KeepaliveLimits {
             timing: lease.timing,
             keepalive_window: lease.timing.watchdog_keepalive_window(timeout_s),
-            previous: None,
+            last_change: None,
         });
         // The timing has changed, so remember the window that applied until now.
         if limits.timing != lease.timing {
-            let previous = limits.effective();
+            let change = TimingChange {
+                at: lease.now,
+                previous_window: limits.effective(),
+            };
             *limits = KeepaliveLimits {
                 timing: lease.timing,
                 keepalive_window: lease.timing.watchdog_keepalive_window(timeout_s),
-                previous: Some((lease.now, previous)),
+                last_change: Some(change),
             };
         }
         // Forget the old window once a renewal that was sent after the change is confirmed. A `ClockReading` has two
         // clocks, and `all_reached` requires both to agree.
-        let renewed_since =
-            |changed_at: ClockReading| lease.renewed.is_some_and(|sent| sent.all_reached(changed_at));
-        if limits
-            .previous
-            .is_some_and(|(changed_at, _)| renewed_since(changed_at))
+        if let (Some(change), Some(sent)) = (limits.last_change, lease.renewed)
+            && sent.all_reached(change.at)
         {
-            limits.previous = None;
+            limits.last_change = None;
         }
         limits.effective()
     }
@@ -177,40 +187,46 @@ impl WatchdogWorker {
     /// Arms the device, unless it has failed recently. Disarms it again if its actual timeout does not fit the lease
     /// timing.
     fn arm(&mut self, epoch: Epoch, lease: &WatchdogLeaseView) {
-        if self
-            .failure
-            .as_ref()
-            .is_some_and(|(_, until)| !lease.now.any_reached(*until))
+        if let Some(failure) = &self.failure
+            && !lease.now.any_reached(failure.retry_at)
         {
             return;
         }
         let name = self.device.name();
-        // Success returns early. Otherwise this yields the reason for the failure.
-        let failed = match self.device.arm(self.timeout_s) {
+        let effective_s = match self.device.arm(self.timeout_s) {
+            Ok(effective_s) => effective_s,
             Err(error) if self.awaits_handover(&error, lease.now) => return,
-            Err(error) => describe_device_error(&name, &error),
-            Ok(effective_s) => {
-                self.armed = Some(epoch);
-                // The device chose another timeout than the requested one. Adopt it, and disarm if it leaves no
-                // keepalive window.
-                if effective_s != self.timeout_s {
-                    self.timeout_s = effective_s;
-                    self.limits = None;
-                    if lease.timing.watchdog_keepalive_window(effective_s).is_none() {
-                        self.close("timeout is too long");
-                    }
-                }
-                if self.armed.is_some() {
-                    tracing::info!(device = name, timeout_s = effective_s, %epoch, "the watchdog is armed");
-                    self.failure = None;
-                    self.handover_deadline = None;
-                    return;
-                }
-                format!("{name}: {}", describe_timing_mismatch(&lease.timing, effective_s))
-            }
+            Err(error) => return self.record_failure(describe_device_error(&name, &error), lease.now),
         };
-        tracing::error!(failed, "could not arm the watchdog");
-        self.failure = Some((failed, lease.now.plus(RETRY_DELAY)));
+        self.armed = Some(epoch);
+        if effective_s != self.timeout_s {
+            self.adopt_timeout(effective_s, &lease.timing);
+        }
+        if self.armed.is_none() {
+            let mismatch = describe_timing_mismatch(&lease.timing, effective_s);
+            return self.record_failure(format!("{name}: {mismatch}"), lease.now);
+        }
+        tracing::info!(device = name, timeout_s = effective_s, %epoch, "the watchdog is armed");
+        self.failure = None;
+        self.handover_deadline = None;
+    }
+
+    /// Adopts the timeout that the device has chosen in place of the requested one. Disarms the device if that leaves
+    /// no keepalive window.
+    fn adopt_timeout(&mut self, timeout_s: u64, timing: &Timing) {
+        self.timeout_s = timeout_s;
+        self.limits = None;
+        if timing.watchdog_keepalive_window(timeout_s).is_none() {
+            self.close("timeout is too long");
+        }
+    }
+
+    fn record_failure(&mut self, message: String, now: ClockReading) {
+        tracing::error!(failed = message, "could not arm the watchdog");
+        self.failure = Some(DeviceFailure {
+            message,
+            retry_at: now.plus(RETRY_DELAY),
+        });
     }
 
     /// Disarms the device by closing it. If that fails, the device stays armed.
@@ -231,11 +247,8 @@ impl KeepaliveLimits {
     /// Returns the shorter of the current and the previous window, or `None` if the device's timeout does not fit one
     /// of the two timings.
     fn effective(&self) -> Option<Duration> {
-        match self.previous {
-            Some((_, previous)) => self
-                .keepalive_window
-                .zip(previous)
-                .map(|(current, previous)| current.min(previous)),
+        match self.last_change {
+            Some(change) => Some(self.keepalive_window?.min(change.previous_window?)),
             None => self.keepalive_window,
         }
     }

@@ -146,7 +146,7 @@ pub(super) async fn restart_in_place(
     switchover: RequestId,
     conf: Conf,
 ) -> Result<(), PerformError> {
-    shut_down_primary(node, server, epoch, Some((switchover, conf))).await
+    shut_down_primary(node, server, epoch, Some(InPlaceRestart { switchover, conf })).await
 }
 
 /// Starts a primary again after its clean shutdown at `end`.
@@ -195,90 +195,125 @@ async fn resume(
     }
 }
 
-/// Shuts down the primary of `epoch`. `restart` has the switchover and the configuration of a restart in place.
+/// A restart of the primary without a change of primary. The cluster records it as a switchover to the same node.
+struct InPlaceRestart {
+    switchover: RequestId,
+    conf: Conf,
+}
+
+/// Shuts down the primary of `epoch`. After a clean shutdown, performs `restart` if there is one. Otherwise the epoch
+/// ends.
 async fn shut_down_primary(
     node: &Arc<Node>,
     server: &ManagedServer,
     epoch: Epoch,
-    restart: Option<(RequestId, Conf)>,
+    restart: Option<InPlaceRestart>,
 ) -> Result<(), PerformError> {
     node.run_hooks(HookEvent::BeforeDemotion).await;
     // Close the write gate, so that this node no longer reports that it is ready for clients that write.
     node.set_write_gate(None);
+    let ShutdownLimit { timeout, was_failing } = take_shutdown_limit(node);
+    let mut operation_guard = server.operation_lock.lock().await;
+    // The confirmation names the data directory, together with the position at which its WAL ends.
+    let data = server.instance.observer().data_id().await;
+    let is_switchover = node.consensus.state().switchover.is_some();
+    let changes_primary = is_switching_to_another_node(node);
+    let stopping = async {
+        match changes_primary {
+            true => server.instance.lifecycle().stop_for_switchover(timeout).await,
+            false => server.instance.lifecycle().stop(StopMode::Fast, timeout).await,
+        }
+    };
+    let stopped = match stopping.step("shut down the primary").await {
+        Ok(stopped) => stopped,
+        Err(error) => {
+            drop(operation_guard);
+            tracing::error!(%error, "the shutdown did not end in time; killing the server");
+            report_kill(node, &error, was_failing);
+            let why = format!("the shutdown did not end in time: {error}");
+            kill_primary(node, server, epoch, &why).await;
+            return Err(error.into());
+        }
+    };
+    let end = stopped.clean_end.map(|end| end.to_string());
+    tracing::info!(%epoch, end = end.as_deref(), "shut down the primary");
+    let clean_end = stopped.clean_end.map(|at| CleanShutdown { at, data });
+    if let (Some(end), Some(restart)) = (clean_end, restart) {
+        if let Err(error) = resume(node, server, &mut operation_guard, epoch, end, restart.conf).await {
+            drop(operation_guard);
+            let why = format!("the restart in place failed: {error}");
+            kill_primary(node, server, epoch, &why).await;
+            return Err(error);
+        }
+        node.record(Outcome::RestartedInPlace(restart.switchover));
+        return Ok(());
+    }
+    confirm_shutdown(node, server, epoch, clean_end).await;
+    finish_shutdown(server, next_primary_is_late(node, epoch, is_switchover))
+        .detail("wait for the server to exit")
+        .await
+}
+
+/// How long the primary's shutdown may take.
+struct ShutdownLimit {
+    timeout: Duration,
+    /// The server was too unhealthy to rehearse the switchover, so it gets less time.
+    was_failing: bool,
+}
+
+/// Returns the limit for the coming shutdown, and clears the record of a skipped rehearsal.
+fn take_shutdown_limit(node: &Node) -> ShutdownLimit {
     let state = node.consensus.state();
     let unrehearsed = node.lock_state().primary.unrehearsed.take();
     let was_failing = state
         .switchover
         .as_ref()
         .is_some_and(|running| unrehearsed.as_ref() == Some(&running.request));
-    let mut deadline = Duration::from_millis(state.settings.switchover_deadline_ms);
+    let mut timeout = Duration::from_millis(state.settings.switchover_deadline_ms);
     if was_failing {
-        deadline = deadline.min(FAILING_STALL_TIMEOUT);
+        timeout = timeout.min(FAILING_STALL_TIMEOUT);
     }
-    let mut operation_guard = server.operation_lock.lock().await;
-    // The confirmation names the data directory, together with the position at which its WAL ends.
-    let data_dir_id = server.instance.observer().data_id().await;
-    let is_switchover = node.consensus.state().switchover.is_some();
-    // A switchover can also have this node as its target.
-    let changes_primary = node
-        .consensus
-        .state()
+    ShutdownLimit { timeout, was_failing }
+}
+
+/// Returns whether a switchover is in progress, and is not a restart in place.
+fn is_switching_to_another_node(node: &Node) -> bool {
+    let state = node.consensus.state();
+    state
         .switchover
         .as_ref()
-        .is_some_and(|running| running.to != running.from);
-    let stopping = async {
-        match changes_primary {
-            true => server.instance.lifecycle().stop_for_switchover(deadline).await,
-            false => server.instance.lifecycle().stop(StopMode::Fast, deadline).await,
-        }
-    };
-    match stopping.step("shut down the primary").await {
-        Ok(stopped) => {
-            let end = stopped.clean_end.map(|end| end.to_string());
-            tracing::info!(%epoch, end = end.as_deref(), "shut down the primary");
-            let clean_end = stopped.clean_end.map(|at| CleanShutdown {
-                at,
-                data: data_dir_id,
-            });
-            if let (Some(end), Some((switchover, conf))) = (clean_end, restart) {
-                if let Err(error) = resume(node, server, &mut operation_guard, epoch, end, conf).await {
-                    drop(operation_guard);
-                    node.note_stop(epoch, &format!("the restart in place failed: {error}"));
-                    node.lease.stop_renewing(epoch);
-                    server.fencer.kill_server(epoch).await;
-                    return Err(error);
-                }
-                node.record(Outcome::RestartedInPlace(switchover));
-                return Ok(());
-            }
-            if clean_end.is_none() {
-                node.note_stop(epoch, "a planned shutdown ended without a shutdown checkpoint");
-            }
-            let fenced = server.fencer.on_shutdown(epoch, clean_end);
-            let _ = tokio::time::timeout(FENCE_TIMEOUT, fenced.step("confirm the shutdown")).await;
-            // The next primary's first commit may need this node as its standby. So in a switchover, stop waiting for
-            // the remaining processes if the next primary is still not chosen or not yet promoted.
-            let next_primary_is_late = async {
-                loop {
-                    tokio::time::sleep(URGENT_EXIT_TIMEOUT).await;
-                    let state = node.consensus.state();
-                    if is_switchover && (state.epoch == epoch || state.promotion.is_none()) {
-                        break;
-                    }
-                }
-            };
-            finish_shutdown(server, next_primary_is_late)
-                .detail("wait for the server to exit")
-                .await
-        }
-        Err(error) => {
-            drop(operation_guard);
-            tracing::error!(%error, "the shutdown did not end in time; killing the server");
-            report_kill(node, &error, was_failing);
-            node.note_stop(epoch, &format!("the shutdown did not end in time: {error}"));
-            node.lease.stop_renewing(epoch);
-            server.fencer.kill_server(epoch).await;
-            Err(error.into())
+        .is_some_and(|running| running.to != running.from)
+}
+
+/// Ends `epoch` because of `why`: releases the lease and kills the server.
+async fn kill_primary(node: &Node, server: &ManagedServer, epoch: Epoch, why: &str) {
+    node.note_stop(epoch, why);
+    node.lease.stop_renewing(epoch);
+    server.fencer.kill_server(epoch).await;
+}
+
+/// Has the fencer confirm that the primary of `epoch` has stopped.
+async fn confirm_shutdown(
+    node: &Node,
+    server: &ManagedServer,
+    epoch: Epoch,
+    clean_end: Option<CleanShutdown>,
+) {
+    if clean_end.is_none() {
+        node.note_stop(epoch, "a planned shutdown ended without a shutdown checkpoint");
+    }
+    let fenced = server.fencer.on_shutdown(epoch, clean_end);
+    let _ = tokio::time::timeout(FENCE_TIMEOUT, fenced.step("confirm the shutdown")).await;
+}
+
+/// Completes if, in a switchover, the primary after `epoch` is still not chosen or not yet promoted after a while. Its
+/// first commit may need this node as a standby, so the old server's remaining processes must then be terminated.
+async fn next_primary_is_late(node: &Node, epoch: Epoch, is_switchover: bool) {
+    loop {
+        tokio::time::sleep(URGENT_EXIT_TIMEOUT).await;
+        let state = node.consensus.state();
+        if is_switchover && (state.epoch == epoch || state.promotion.is_none()) {
+            return;
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Issues *fence receipts*, which confirm to the other agents that the server has stopped.
 
 use crate::driver::node::Node;
-use crate::driver::stop_reason;
+use crate::driver::stop_reason::{self, FencedServer};
 use crate::integrations::HookEvent;
 use agent_core::ids::Epoch;
 use agent_core::view::FenceReceipt;
@@ -22,7 +22,12 @@ pub(super) async fn issue_receipts(node: Arc<Node>) {
         node.lease.record_fenced(epoch);
         node.set_write_gate(None);
         let was_primary = node.lock_state().primary.promoted.take();
-        stop_reason::record_fence(&node, epoch, was_primary.is_some(), clean_end.is_some());
+        let fenced_server = match (clean_end, was_primary) {
+            (Some(_), _) => FencedServer::ShutDownCleanly,
+            (None, Some(_)) => FencedServer::KilledWhileServing,
+            (None, None) => FencedServer::NotServing,
+        };
+        stop_reason::record_fence(&node, epoch, fenced_server);
         if was_primary.is_some() {
             let node = node.clone();
             // Run the hooks in the background, so that they do not delay the receipt.

@@ -2,6 +2,9 @@
 //!
 //! Any survivor plans. The one with the chosen data executes: it stops its server, fetches archived WAL, plans again,
 //! and commits to the resulting state. See section 15 of `docs/safety.md`.
+//!
+//! A plan is made from a *survey* of each survivor's state and data. Its *source* is the survivor whose data continues.
+//! The *successor* is the first state of the resulting cluster, which has a new cluster ID.
 
 mod error;
 pub(super) mod survey;
@@ -83,6 +86,7 @@ impl RecoveryService {
             server.instance.data_directory().clear_diverged().await?;
         }
         self.consensus.commit_recovery(&successor).await?;
+        // Never release the operation lock, so that nothing starts the server before the agent restarts.
         std::mem::forget(operation);
         Ok(describe(
             &Plan {
@@ -104,8 +108,9 @@ impl RecoveryService {
             .await?;
         let end = server.instance.wal_files().scan_wal().await?.position();
         // The last segment may end with an incomplete record.
-        let missing = Some(plan.position.lsn.bytes_since(end.lsn));
-        match end.timeline == plan.position.timeline && missing < server.instance.segment_bytes() {
+        let missing = plan.position.lsn.bytes_since(end.lsn);
+        let is_within_last_segment = || server.instance.segment_bytes().is_some_and(|size| missing < size);
+        match end.timeline == plan.position.timeline && is_within_last_segment() {
             true => Ok(end),
             false => Err(RecoveryError::ShortWal(end)),
         }

@@ -1,12 +1,15 @@
-//! Collects what this node and the other survivors have, without changing it.
+//! Collects what this node and the other survivors of a lost majority have, for `pgctl recover`. It changes nothing.
+//!
+//! A `Survey` describes one node: its cluster state, its end of WAL and the repositories that it can read. It also says
+//! whether the node sees signs of a working majority, such as renewals of the primary's lease.
 
 use super::error::RecoveryError;
-use crate::driver::node::Node;
+use crate::driver::node::{ManagedServer, Node};
 use crate::driver::peers::{PeerError, Peers, call_with_timeout, envelope};
 use agent_consensus::{ConsensusHandle, MAX_MESSAGE_BYTES};
 use agent_core::cluster::recovery::{Survey, Surveys, newest_state};
 use agent_core::cluster::{ClusterState, Member, Membership};
-use agent_core::ids::NodeId;
+use agent_core::ids::{DataId, NodeId};
 use agent_core::timeline_mark::TimelineMarks;
 use agent_core::view::{PgObservation, Server};
 use futures::future::try_join_all;
@@ -25,37 +28,16 @@ const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 pub(in crate::driver) async fn local(node: &Node) -> Survey {
     let applied = node.consensus.applied_index();
     let state = node.consensus.state();
-    let (mut end, mut data, mut newest_timeline) = (Err("a witness has no data".to_owned()), None, None);
-    let (mut diverged, mut marks) = (false, TimelineMarks::new());
-    if let Some(server) = &node.server {
-        let pg = server.instance.observer().observe_with_long_timeout().await;
-        end = match unusable_reason(node, &state, &pg) {
-            Some(reason) => Err(reason.to_owned()),
-            None => server
-                .instance
-                .wal_files()
-                .scan_wal()
-                .await
-                .map_err(|error| error.to_string()),
-        };
-        if let Ok(reached) = end.as_ref().map(|end: &WalEnd| end.history.timeline) {
-            match server
-                .instance
-                .observer()
-                .timeline_marks(TimelineId(1), reached)
-                .await
-            {
-                Some(found) => marks = found,
-                None => end = Err("could not read the timeline history files".to_owned()),
-            }
-        }
-        // Without a majority, the node loop may not have marked the data directory.
-        diverged = pg.diverged.is_some()
-            || pg
-                .control
-                .is_some_and(|it| state.wrote_without_a_grant(node.id(), &it));
-        (data, newest_timeline) = (pg.data, server.instance.observer().newest_timeline().await);
-    }
+    let LocalData {
+        end,
+        marks,
+        diverged,
+        data,
+        newest_timeline,
+    } = match &node.server {
+        Some(server) => LocalData::read(node, server, &state).await,
+        None => LocalData::of_witness(),
+    };
     let repositories = match node.restores.get() {
         Some(archive) => archive.survey(state.clone(), end.clone().ok()).await,
         None => BTreeMap::new(),
@@ -77,6 +59,63 @@ pub(in crate::driver) async fn local(node: &Node) -> Survey {
         diverged,
         repositories,
         state: ClusterState::clone(&state),
+    }
+}
+
+/// What a survey reads from the data directory.
+struct LocalData {
+    /// The end of WAL, or why the data is unusable.
+    end: Result<WalEnd, String>,
+    marks: TimelineMarks,
+    /// The server has written WAL as a primary that the cluster had not chosen.
+    diverged: bool,
+    data: Option<DataId>,
+    newest_timeline: Option<TimelineId>,
+}
+
+impl LocalData {
+    fn of_witness() -> LocalData {
+        LocalData {
+            end: Err("a witness has no data".to_owned()),
+            marks: TimelineMarks::new(),
+            diverged: false,
+            data: None,
+            newest_timeline: None,
+        }
+    }
+
+    async fn read(node: &Node, server: &ManagedServer, state: &ClusterState) -> LocalData {
+        let instance = &server.instance;
+        let pg = instance.observer().observe_with_long_timeout().await;
+        let mut end = match unusable_reason(node, state, &pg) {
+            Some(reason) => Err(reason.to_owned()),
+            None => instance
+                .wal_files()
+                .scan_wal()
+                .await
+                .map_err(|error| error.to_string()),
+        };
+        let mut marks = TimelineMarks::new();
+        let reached = end.as_ref().ok().map(|end| end.history.timeline);
+        if let Some(reached) = reached {
+            match instance.observer().timeline_marks(TimelineId(1), reached).await {
+                Some(found) => marks = found,
+                None => end = Err("could not read the timeline history files".to_owned()),
+            }
+        }
+        // Without a majority, the node loop may not have marked the data directory.
+        let diverged = pg.diverged.is_some()
+            || pg
+                .control
+                .is_some_and(|it| state.wrote_without_a_grant(node.id(), &it));
+        let newest_timeline = instance.observer().newest_timeline().await;
+        LocalData {
+            end,
+            marks,
+            diverged,
+            data: pg.data,
+            newest_timeline,
+        }
     }
 }
 
@@ -102,7 +141,11 @@ pub(super) async fn all(node: &Node, consensus: &ConsensusHandle) -> Result<Surv
     if node.consensus.membership() == Membership::Removed {
         return Err(RecoveryError::Removed);
     }
-    let (mut surveys, mut renewing, mut asked) = (Surveys::new(), BTreeMap::new(), BTreeSet::new());
+    let mut surveys = Surveys::new();
+    // For each survivor, the node whose lease renewals arrive there.
+    let mut renewing = BTreeMap::new();
+    // The members that were asked, each with its address. A newer state can name further ones.
+    let mut asked = BTreeSet::new();
     loop {
         let state =
             newest_state(&surveys).map_or_else(|| node.consensus.state(), |it| it.state.clone().into());

@@ -166,15 +166,7 @@ impl Poolers {
         }
         // Record the pause in the Raft log, if all agents understand such records.
         if state.level >= POOLER_PAUSE_LEVEL {
-            self.set_own_pause_record(Some(PoolerPause::new(state.epoch, local.paused.clone())))
-                .await?;
-            // After a failover, another agent may already have resumed the poolers for this record. So this node must
-            // still hold the lease (the permission to be primary), unless an upgrade has stopped the cluster, which
-            // rules out a failover.
-            let lease = self.lease.status();
-            if state.stopped_by_upgrade().is_none() && !(lease.valid() && lease.epoch == state.epoch) {
-                return Err(PauseError::LeaseExpired);
-            }
+            self.record_pause(&state, local.paused.clone()).await?;
         }
         local.resumed.remove(&node);
         // Pause all poolers concurrently.
@@ -191,9 +183,10 @@ impl Poolers {
     pub async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let mut states = self.consensus.watch();
         let mut cutovers = self.new_cluster_serves.subscribe();
-        // `needs_reroute_delay` is set once clients are rejected, as in a cutover. The next resume then waits first.
-        // `last_served_epoch` is the epoch of the previous round, if clients could be served in that round.
-        let (mut needs_reroute_delay, mut last_served_epoch) = (false, None);
+        // Set once clients are rejected, as in a cutover. The next resume then waits first.
+        let mut needs_reroute_delay = false;
+        // The epoch of the previous round, if clients could be served in that round.
+        let mut last_served_epoch = None;
         loop {
             let mut local = self.local.lock().await;
             let state = states.borrow_and_update().clone();
@@ -211,15 +204,9 @@ impl Poolers {
                 }
                 continue;
             }
-            // In a major upgrade, clients can also be served by the new cluster. It must be meant to admit them, and
-            // must have been seen to do so since the latest switch of clients.
             let serving_sequence = *cutovers.borrow_and_update();
-            let clients_on_new_cluster = state.upgrade.as_ref().is_some_and(|upgrade| {
-                upgrade.new_cluster_admission().refused.is_none()
-                    && serving_sequence == Some(upgrade.new_cluster_sequence)
-            });
             // Resume if either cluster serves clients. Otherwise leave the poolers paused.
-            if state.accepts_clients() || clients_on_new_cluster {
+            if state.accepts_clients() || is_new_cluster_serving(&state, serving_sequence) {
                 self.resume_for_older_agents(&mut local, &state, &mut last_served_epoch);
                 if std::mem::take(&mut needs_reroute_delay)
                     && !self.pending_resumes(&local, &state).is_empty()
@@ -290,11 +277,9 @@ impl Poolers {
     async fn resume(&self, local: &mut LocalPauseState, state: &ClusterState) {
         // Resume on all poolers concurrently. After an error, a pooler with nothing to resume is only inspected, to
         // learn whether it is healthy.
-        let (node, pending_resumes, should_probe) = (
-            self.consensus.node_id(),
-            self.pending_resumes(local, state),
-            local.failing,
-        );
+        let node = self.consensus.node_id();
+        let pending_resumes = self.pending_resumes(local, state);
+        let should_probe = local.failing;
         let attempts = self.consoles.iter().map(|console| async {
             match pending_resumes.get(&console.address) {
                 Some(names) => join_all(names.iter().map(|name| console.resume(name)))
@@ -359,6 +344,20 @@ impl Poolers {
         }
     }
 
+    /// Records in the Raft log that this node is about to pause `databases`, and checks that it still may.
+    async fn record_pause(&self, state: &ClusterState, databases: PoolerDatabases) -> Result<(), PauseError> {
+        self.set_own_pause_record(Some(PoolerPause::new(state.epoch, databases)))
+            .await?;
+        // After a failover, another agent may already have resumed the poolers for this record. So this node must still
+        // hold the lease (the permission to be primary), unless an upgrade has stopped the cluster, which rules out a
+        // failover.
+        let lease = self.lease.status();
+        if state.stopped_by_upgrade().is_none() && !(lease.valid() && lease.epoch == state.epoch) {
+            return Err(PauseError::LeaseExpired);
+        }
+        Ok(())
+    }
+
     /// Brings the local cluster state up to date by committing an entry that changes nothing (no pause has epoch 0).
     async fn catch_up(&self, timeout: Duration) -> Result<(), ProposeError> {
         let command = Command::RecordPoolerResume {
@@ -395,6 +394,15 @@ impl Poolers {
         local.failing = !errors.is_empty();
         (self.on_event)(PoolerEvent::Health(local.failing.then(|| errors.join("; "))));
     }
+}
+
+/// Returns whether the new cluster of a major upgrade serves clients. It must be meant to admit them, and must have
+/// been seen to do so (at `serving_sequence`) since the latest switch of clients.
+fn is_new_cluster_serving(state: &ClusterState, serving_sequence: Option<u64>) -> bool {
+    state.upgrade.as_ref().is_some_and(|upgrade| {
+        upgrade.new_cluster_admission().refused.is_none()
+            && serving_sequence == Some(upgrade.new_cluster_sequence)
+    })
 }
 
 /// Returns the databases to pause on one pooler. A database that is already paused although no agent has recorded that
