@@ -12,7 +12,7 @@
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::ids::Epoch;
-use agent_postgres::{PgError, ServerConf};
+use agent_postgres::{PgError, ServerConf, StopMode};
 use pg_formats::{Lsn, TimelineId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -333,6 +333,25 @@ fn standby_without_upstream_reports_end_of_wal() {
         // The first observation must already report the final position.
         let view = standby.until_standby(|_| true).await;
         assert_eq!(view.position, before);
+    });
+}
+
+#[test]
+fn a_slot_that_was_created_just_before_a_demotion_follows_the_new_primarys() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
+        node.value("SELECT pg_create_physical_replication_slot('receiver', true)")
+            .await;
+        node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
+        node.until_standby(|_| true).await;
+        let on_new_primary = BTreeMap::new();
+        let slots = node.pg.slots();
+        slots
+            .maintain_slots(&BTreeMap::new(), Some(&on_new_primary))
+            .await
+            .unwrap();
+        assert_eq!(slots.list().await.unwrap().len(), 0);
     });
 }
 

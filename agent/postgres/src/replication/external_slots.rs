@@ -39,7 +39,11 @@ impl CopyPositions {
 
 /// Whether the slot serves a receiver outside the cluster. The slots of cluster members begin with `SLOT_PREFIX`.
 fn is_external(slot: &SlotView) -> bool {
-    !slot.name.starts_with(SLOT_PREFIX) && !is_builtin(&slot.name)
+    is_external_name(&slot.name)
+}
+
+pub(crate) fn is_external_name(name: &str) -> bool {
+    !name.starts_with(SLOT_PREFIX) && !is_builtin(name)
 }
 
 /// Whether PostgreSQL 19 creates this slot for its own use. It has no consumer, and cannot be copied.

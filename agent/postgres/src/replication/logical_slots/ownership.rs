@@ -8,6 +8,7 @@ use super::plan::{LogicalSlot, Method, Origin, has_consumer};
 use super::state_file::{self, Flags, slots_dir};
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::durable_file;
+use crate::replication::external_slots::is_external_name;
 use crate::{LogicalSlots, PgError, ServerConf};
 use pg_formats::ControlState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -131,6 +132,11 @@ impl LogicalSlots<'_> {
         }
         if !was_primary {
             return self.remove_obsolete_synced_slots(conf, &slots);
+        }
+        // Physical slots have not been marked either if they were created just before the server stopped.
+        let names = state_file::slot_names(data_dir).unwrap_or_default();
+        for name in names.iter().filter(|name| is_external_name(name)) {
+            mark_as_copy(data_dir, name)?;
         }
         if control.file.state != ControlState::ShutDown {
             block_consumers_after_crash(data_dir, &slots)?;
