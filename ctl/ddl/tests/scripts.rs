@@ -158,6 +158,19 @@ fn scripts_trigger_expected_rules() {
             "ALTER TABLE t ADD c text DEFAULT my.power(2, 3);",
             vec!["H03", "H78"],
         ),
+        // The column's definition continues after an array type.
+        (
+            "ALTER TABLE t ADD c text[] DEFAULT ARRAY[timeofday()];",
+            vec!["H03", "H78"],
+        ),
+        (
+            "ALTER TABLE t ADD c text[2][] DEFAULT ARRAY[timeofday()];",
+            vec!["H03", "H78"],
+        ),
+        (
+            "ALTER TABLE t ADD c text ARRAY[2] DEFAULT ARRAY[timeofday()];",
+            vec!["H03", "H78"],
+        ),
         // The statement after `COPY` data or a function body is still found.
         ("COPY t FROM stdin;\n1\t'\tx\n\\.\nDROP TABLE u;", vec!["H63"]),
         (

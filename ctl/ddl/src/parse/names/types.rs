@@ -85,8 +85,7 @@ impl Cursor<'_, '_> {
         let mut found = false;
         loop {
             if self.at("[") {
-                self.until(&["]"]);
-                self.eat("]");
+                self.step_over();
             } else if !self.eat("array") {
                 return found;
             }
