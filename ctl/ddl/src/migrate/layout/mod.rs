@@ -76,10 +76,11 @@ impl Tree {
         false
     }
 
-    /// Returns whether the first file at or after `path`, in sort order, is `path` itself or is below it.
+    /// Returns whether `path` is a file or a directory.
     fn has_entry(&self, path: &str) -> bool {
-        let next = self.files.range(path.to_owned()..).next();
-        next.is_some_and(|(file, _)| file == path || file.starts_with(&format!("{path}/")))
+        let directory = format!("{path}/");
+        let first_below = self.files.range(directory.clone()..).next();
+        self.files.contains_key(path) || first_below.is_some_and(|(file, _)| file.starts_with(&directory))
     }
 
     /// Finds the tool. If the names fit several, one whose version table the database has wins.

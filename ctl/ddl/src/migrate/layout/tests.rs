@@ -121,6 +121,7 @@ fn each_layout_runs_what_its_tool_runs() {
             ],
             "none a",
         ),
+        (&[("x/1.sql", "a;"), ("x-down/1.sql", "x;")], "none a"),
         (&[("2025/9.sql", "a;"), ("2026/1.sql", "b;")], "none a b"),
     ];
     for (files, expected) in cases {
