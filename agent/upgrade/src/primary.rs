@@ -302,8 +302,8 @@ pub(super) async fn fetch_new_cluster(
 ) -> Result<Cluster, AgentError> {
     let is_witness = |kind: MemberKind| kind == MemberKind::Witness;
     let mut members: Vec<_> = state.members.values().collect();
-    // Put the witnesses last.
-    members.sort_by_key(|member| is_witness(member.kind));
+    // Of equally recent answers the last one wins, and it should be that of a data node.
+    members.sort_by_key(|member| !is_witness(member.kind));
     let requests = members.into_iter().map(|member| async move {
         // Each new agent runs on the same machine as an old one, with its ports shifted by `port_offset`.
         let agent = with_port_offset(&member.peer, upgrade.port_offset)?;

@@ -211,8 +211,9 @@ impl UpgradeExecutor<'_> {
         let state = self.upgrades.consensus.state();
         let upgrade = state.upgrade.as_ref();
         let Some(upgrade) = upgrade.filter(|it| it.phase == UpgradePhase::Switched) else {
-            cutover_database::drop_new_consumer_slots(&preparation.prepared.pairs).await;
-            return Ok(());
+            return self
+                .clean_up_once_reverted(preparation, UpgradePhase::Following)
+                .await;
         };
         agent_ports::failpoint::reach("cutover-recorded");
         set_new_cluster_admission(&preparation.new_agent, new, upgrade.new_cluster_admission())
@@ -271,8 +272,9 @@ impl UpgradeExecutor<'_> {
         paused_at: Instant,
     ) -> Result<(), UpgradeError> {
         if self.current_phase() != Some(UpgradePhase::Following) {
-            cutover_database::drop_new_consumer_slots(&preparation.prepared.pairs).await;
-            return Ok(());
+            return self
+                .clean_up_once_reverted(preparation, UpgradePhase::Switched)
+                .await;
         }
         self.wait_until_clients_admitted(paused_at)
             .step("admit clients")
@@ -281,6 +283,19 @@ impl UpgradeExecutor<'_> {
         agent_ports::failpoint::reach("rollback-recorded");
         let (old, new) = (gate.to, gate.from);
         cutover_database::reverse_replication(old, new, gate.databases).await
+    }
+
+    /// Drops the slots that a failed attempt has created, once the upgrade is back in `reverted_phase`. Until then, the
+    /// switch may still turn out to be committed, and the consumers then need those slots.
+    async fn clean_up_once_reverted(
+        &self,
+        preparation: &Preparation,
+        reverted_phase: UpgradePhase,
+    ) -> Result<(), UpgradeError> {
+        if self.wait_for_phase(reverted_phase).await.is_ok() {
+            cutover_database::drop_new_consumer_slots(&preparation.prepared.pairs).await;
+        }
+        Ok(())
     }
 
     /// Waits until the old server rejects clients, and has no client sessions left.
