@@ -91,7 +91,7 @@ pub struct RepositorySummary {
 }
 
 /// The directories of an incarnation. `mended` holds records of repairs, and `given-up` records of discarded WAL.
-const INCARNATION_DIRS: [&str; 18] = [
+const INCARNATION_DIRS: [&str; 19] = [
     "wal",
     "history",
     "labels",
@@ -110,6 +110,7 @@ const INCARNATION_DIRS: [&str; 18] = [
     "expiring",
     "expired",
     "given-up",
+    "verified",
 ];
 
 enum ObjectClass<'a> {
