@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 const WIDTH: usize = 120;
-const REGENERATE: &str = "PGCTL_BLESS=1 cargo test -p ctl --bin pgctl reference::";
+const REGENERATE: &str = "PGCTL_BLESS=1 cargo test -p ctl --lib reference::";
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
