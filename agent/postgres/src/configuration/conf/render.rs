@@ -26,9 +26,15 @@ impl ConfigFiles<'_> {
         );
         // A logging default applies only if neither pgctl's configuration nor the server's files set the parameter.
         let defaults = log_defaults(self.config);
+        let is_set = |name: &str| {
+            parameters
+                .keys()
+                .chain(in_files.keys())
+                .any(|it| it.eq_ignore_ascii_case(name))
+        };
         let unset_defaults = defaults
             .iter()
-            .filter(|(name, _)| !parameters.contains_key(**name) && !in_files.contains_key(**name))
+            .filter(|(name, _)| !is_set(name))
             .map(|(name, value)| (*name, value));
         append_section(&mut text, "logging defaults", unset_defaults);
         if let Some(command) = self.instance.wal_files().standby_restore_command(conf) {
