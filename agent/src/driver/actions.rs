@@ -372,6 +372,19 @@ pub(super) async fn restore_agent_lines(node: Arc<Node>) -> Result<(), TaskError
     Ok(())
 }
 
+/// Ends the recovery that `pgctl restore` has set up in the data directory of a standby, which now streams.
+pub(super) async fn end_seeding(node: Arc<Node>) -> Result<(), TaskError> {
+    let server = server_of(&node)?;
+    if !server.instance.config_files().is_seeded().await {
+        return Ok(());
+    }
+    let Ok(mut applied_conf) = server.operation_lock.try_lock() else {
+        return Ok(());
+    };
+    applied_conf.conf = None;
+    Ok(server.instance.config_files().end_seeding().await?)
+}
+
 /// Records the current WAL flush position as the marker of a synchronous set change. The change completes when the new
 /// standbys have confirmed it. `from_zero` means that the previous rule required no standby.
 async fn mark_sync(node: Arc<Node>, rule: SyncRule, from_zero: bool) -> Result<(), TaskError> {

@@ -13,7 +13,7 @@ mod upkeep;
 
 use super::action_task::ActionTask;
 use super::actions::background::spawn_background;
-use super::actions::restore_agent_lines;
+use super::actions::{end_seeding, restore_agent_lines};
 use super::node::{ManagedServer, Node};
 use super::rounds::IDLE_INTERVAL;
 use super::state::BackgroundTask;
@@ -200,8 +200,11 @@ impl<'a> NodeLoop<'a> {
             BackgroundTask::RestoreAgentLines,
             restore_agent_lines(node.clone()),
         );
-        if matches!(round.pg.server, Server::Standby(_)) {
+        if let Server::Standby(standby) = &round.pg.server {
             server.instance.promotion().prepare_first_commit();
+            if standby.receiver.as_ref().is_some_and(|it| it.streaming) {
+                spawn_background(node, BackgroundTask::EndSeeding, end_seeding(node.clone()));
+            }
         }
     }
 

@@ -96,7 +96,7 @@ fn decide_for_server(
         Server::Standby(standby) => decide_for_running_standby(view, leader, source_upstream, standby),
         // The server was promoted manually. Its writes are detected later, by comparison with the source cluster.
         Server::Primary(_) => Decision::execute("writable-without-the-epoch", NodeAction::Stop),
-        Server::Starting { .. } => decide_for_starting_server(view, &conf),
+        Server::Starting { .. } => decide_for_starting_server(view, source_upstream, &conf),
         Server::Unresponsive { why } => Decision::wait(
             "server-unresponsive",
             check::SERVER_ANSWERS.waiting(
@@ -121,7 +121,11 @@ fn has_stranded_slots(view: &NodeView<'_>) -> bool {
 }
 
 /// Decides for a server that is still starting. Until it is consistent, it can change its upstream only by a restart.
-fn decide_for_starting_server(view: &NodeView<'_>, wanted: &Conf) -> Decision<NodeAction> {
+fn decide_for_starting_server(
+    view: &NodeView<'_>,
+    source_upstream: &Upstream,
+    wanted: &Conf,
+) -> Decision<NodeAction> {
     let Some(diagnosis) = &view.pg.not_streaming else {
         return Decision::idle("server-starting").polling(Poll::Fast);
     };
@@ -137,9 +141,20 @@ fn decide_for_starting_server(view: &NodeView<'_>, wanted: &Conf) -> Decision<No
     // (`answer`).
     // A server that is replaying while it serves reads is left alone, and reconfigured afterward.
     let serves_reads = view.pg.server.phase() == Some(ServerPhase::Replaying);
-    match is_outdated && !serves_reads && wanted.upstream.is_some() && diagnosis.answer.is_some() {
-        true => Decision::execute("restart-to-stream", NodeAction::Stop).with_reason(reason),
-        false => Decision::wait("server-replays", reason),
+    if is_outdated && !serves_reads && wanted.upstream.is_some() && diagnosis.answer.is_some() {
+        return Decision::execute("restart-to-stream", NodeAction::Stop).with_reason(reason);
+    }
+    let stalled_for = Duration::from_millis(diagnosis.replays.map_or(0, |replay| replay.stalled_ms));
+    let is_stuck = view.pg.server.phase() == Some(ServerPhase::WaitingForWal) && stalled_for > REMEDY_DELAY;
+    let upstream_name = wanted
+        .upstream
+        .as_ref()
+        .map(|it| format!("{}:{}", it.host, it.port));
+    match upstream_name.and_then(|name| not_streaming::remedy_for_upstream(view, &name, None)) {
+        Some(Remedy::Reinitialize(lost_wal)) if is_stuck => {
+            set_data_aside(source_upstream, lost_wal.found.clone()).with_reason(lost_wal)
+        }
+        _ => Decision::wait("server-replays", reason),
     }
 }
 

@@ -7,6 +7,7 @@
 mod auto_conf;
 mod ineffective;
 mod render;
+pub(crate) mod seed;
 
 use crate::configuration::ManagedSetting;
 use crate::configuration::certificates::remove_snakeoil;

@@ -83,6 +83,8 @@ pub enum BackgroundTask {
     ReplayConflicts,
     /// Restores the agent's lines in a configuration file that was replaced.
     RestoreAgentLines,
+    /// Ends the recovery that `pgctl restore` has set up for a standby.
+    EndSeeding,
     /// Finds the end of WAL during bootstrap.
     ScanWal,
     /// Records that the running server is under the agent's control.
@@ -106,6 +108,7 @@ impl BackgroundTask {
             BackgroundTask::MarkConsistent => "mark the data directory as consistent",
             BackgroundTask::ArchiveHistory => "archive the timeline history",
             BackgroundTask::ReplayConflicts => "terminate the sessions that block replay",
+            BackgroundTask::EndSeeding => "remove the restore_command that pgctl restore has written",
             BackgroundTask::RestoreAgentLines => "restore the agent's lines in the configuration files",
             BackgroundTask::ScanWal => "find the end of WAL",
             BackgroundTask::RecordControl => "record the start of the server",

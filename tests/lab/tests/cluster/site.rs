@@ -244,6 +244,16 @@ async fn migrates_from_unmanaged_server_with_short_downtime() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn standby_cluster_bootstraps_from_source_backup() -> Result<()> {
+    bootstrap_from_backup(0).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn standby_cluster_bootstraps_from_a_backup_that_is_older_than_the_sources_wal() -> Result<()> {
+    bootstrap_from_backup(24).await
+}
+
+/// The source writes `later_segments` of WAL after its backup. It keeps 16.
+async fn bootstrap_from_backup(later_segments: u32) -> Result<()> {
     let lab = Lab::new()?;
     let repository = crate::archive::create_repository_dir(&lab)?;
     let mut east = two_nodes_and_a_witness_with(&lab, "east", |cluster| cluster.repository(&repository))?;
@@ -258,6 +268,26 @@ async fn standby_cluster_bootstraps_from_source_backup() -> Result<()> {
     .await?;
     pgctl_with_timeout(&east, &["backup", "create"]).await?;
     sql::query(source_primary, "INSERT INTO goods VALUES (1001)").await?;
+    for _ in 0..later_segments {
+        sql::query(source_primary, "SELECT pg_current_xact_id()").await?;
+        sql::query(source_primary, "SELECT pg_switch_wal()").await?;
+    }
+    if later_segments > 0 {
+        wait_until(
+            "the source has removed the backup's WAL",
+            RECOVERY_TIMEOUT,
+            || async {
+                for server in east.pg_addresses() {
+                    sql::query(server, "CHECKPOINT").await?;
+                    let oldest =
+                        "SELECT min(right(name, 8)) > '00000006' FROM pg_ls_waldir() WHERE length(name) = 24";
+                    ensure!(sql::value(server, oldest).await? == "t");
+                }
+                Ok(())
+            },
+        )
+        .await?;
+    }
 
     let mut west = two_nodes_and_a_witness_with(&lab, "west", |cluster| cluster.repository(&repository))?;
     for name in ["n1", "n2", "w1"] {
@@ -282,6 +312,17 @@ async fn standby_cluster_bootstraps_from_source_backup() -> Result<()> {
     )?;
     west.start().await?;
     wait_until_all_follow(&west, "1001 501501").await?;
+    let seeded = west.node("n2");
+    wait_until("the restore's command is gone", RECOVERY_TIMEOUT, || async {
+        ensure!(
+            !sql::value(seeded.pg_address()?, "SHOW restore_command")
+                .await?
+                .contains("--order")
+        );
+        ensure!(!seeded.data_dir()?.join("pgctl.recovery.json").exists());
+        Ok(())
+    })
+    .await?;
     ensure!(
         site_status(&west).await?["lead"] == "n2",
         "the node with the restored data should stream from the source\n{}",
@@ -298,6 +339,11 @@ async fn standby_cluster_bootstraps_from_source_backup() -> Result<()> {
     for node in west.data_nodes() {
         ensure!(sql::value(node.pg_address()?, "SHOW max_logical_replication_workers").await? != "0");
     }
+    pgctl_with_timeout(&east, &["site", "follow", &conninfo(&west)?, "--yes"]).await?;
+    pgctl_with_timeout(&west, &["site", "promote", "--yes"]).await?;
+    let primary = west.node(&west.wait_all_in_sync(RECOVERY_TIMEOUT).await?);
+    primary.sql("INSERT INTO goods VALUES (1002)").await?;
+    wait_until_all_follow(&east, "1002 502503").await?;
     ensure_no_rewind_or_reinit(&west).await
 }
 

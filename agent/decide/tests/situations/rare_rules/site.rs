@@ -104,6 +104,29 @@ fn an_inconsistent_server_is_restarted_only_for_another_upstream() {
 }
 
 #[test]
+fn an_inconsistent_server_is_copied_again_once_its_wal_is_gone() {
+    let state = following();
+    let rule = |elsewhere, stalled_ms| {
+        let mut view = configured_standby(N3, &state, standby(at(2, 300), false));
+        view.pg = starting();
+        view.pg.server = agent_core::view::Server::Starting {
+            phase: agent_core::view::ServerPhase::WaitingForWal,
+        };
+        let (file, segment) = ("000000020000000000000003".to_owned(), at(2, 300));
+        view.pg.not_streaming = Some(StreamingDiagnosis {
+            answer: Some(UpstreamAnswer::WalRemoved { file, elsewhere }),
+            replays: Some(agent_core::streaming_diagnosis::ReplayProgress { segment, stalled_ms }),
+            ..StreamingDiagnosis::default()
+        });
+        agent_decide::node::decide(&view).rule
+    };
+    assert_eq!(rule(Some(false), 61_000), "set-data-aside");
+    assert_eq!(rule(Some(false), 60_000), "server-replays");
+    assert_eq!(rule(Some(true), 61_000), "server-replays");
+    assert_eq!(rule(None, 61_000), "server-replays");
+}
+
+#[test]
 fn a_standby_that_requests_no_wal_is_restarted_after_a_minute() {
     let state = following();
     let mut view = configured_standby(N1, &state, standby(at(2, 300), false));

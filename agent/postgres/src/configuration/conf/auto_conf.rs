@@ -1,6 +1,6 @@
 //! Removes settings that `ALTER SYSTEM` or `pgctl restore` has left, and that would interfere with the agent's.
 
-use super::{FILE_MODE, filter_lines, settings_in};
+use super::{FILE_MODE, filter_lines};
 use crate::configuration::conf_text::{parse_setting, parse_settings, quote_setting};
 use crate::configuration::owned_settings::RESPECTED_PARAMETERS;
 use crate::data_directory::durable_file;
@@ -51,31 +51,6 @@ impl ConfigFiles<'_> {
             text.push(b'\n');
         }
         text.extend_from_slice(lines.as_bytes());
-        durable_file::replace(&main, text, FILE_MODE).map(drop)
-    }
-
-    /// Clears the `restore_command` that `pgctl restore` has written, unless this directory's recovery is under way. The
-    /// files that it needs are gone, or belong to another node, so it would stop every standby.
-    fn clear_spent_restore_command(self) -> Result<(), PgError> {
-        const PLAN_FILE: &str = "pgctl.recovery.json";
-        let data_dir = &self.config.data_dir;
-        let main = data_dir.join("postgresql.conf");
-        let settings = settings_in(&main);
-        let Some(command) = settings
-            .get("restore_command")
-            .filter(|it| it.contains(PLAN_FILE))
-        else {
-            return Ok(());
-        };
-        let plan = mounts::resolve_links(data_dir).join(PLAN_FILE);
-        let is_own = [plan, data_dir.join(PLAN_FILE)]
-            .iter()
-            .any(|path| command.contains(&pg_quote::wal_command_word(&path.to_string_lossy())));
-        if is_own && data_dir.join("recovery.signal").exists() {
-            return Ok(());
-        }
-        let mut text = os_account::read(&main).map_err(PgError::file("read", &main))?;
-        text.extend_from_slice(b"\nrestore_command = '' # the recovery of pgctl restore has ended\n");
         durable_file::replace(&main, text, FILE_MODE).map(drop)
     }
 }

@@ -1,5 +1,6 @@
 //! Reports the operator's settings that have no effect.
 
+use super::seed::is_seed_command;
 use super::settings_in;
 use crate::configuration::ManagedSetting;
 use crate::configuration::limits::lowered_limits;
@@ -24,7 +25,9 @@ impl ConfigFiles<'_> {
             }
             // Raising a value in the server's existing files to a minimum is routine.
             let is_routine = managed.is_minimum() && !from_pgctl.contains_key(managed.name);
-            let configured = from_pgctl_or_files.get(managed.name).filter(|_| !is_routine);
+            let configured = from_pgctl_or_files
+                .get(managed.name)
+                .filter(|value| !is_routine && !is_seed_command(value));
             for user_value in from_alter_system.get(managed.name).into_iter().chain(configured) {
                 if !same_value(&managed.value, user_value) {
                     overridden.push(OverriddenSetting {

@@ -5,6 +5,7 @@ use super::{
     STANDBY_CLUSTER_PARAMETER, clients_value, size_in_mib,
 };
 use crate::configuration::ManagedSetting;
+use crate::configuration::conf::seed::is_seed_command;
 use crate::configuration::limits::{MIN_WAL_SENDERS, lowered_limits};
 use crate::configuration::member_timeout::{self, MEMBER_TIMEOUT};
 use crate::data_directory::control_file::ControlData;
@@ -309,16 +310,19 @@ impl SettingList<'_> {
     /// with an upstream uses `follow`, which returns immediately.
     fn add_agent_restore_command(&mut self, recover: &str, follow: &str) {
         let command = if self.conf.recovery.is_some() {
-            recover
+            recover.to_owned()
         } else if self.major < RESTORE_COMMAND_RELOAD_VERSION {
             return;
         } else if self.conf.upstream.is_some() {
-            follow
+            match self.seed_command() {
+                Some(seed) => format!("/bin/sh -c {} || {follow}", pg_quote::shell_word(seed)),
+                None => follow.to_owned(),
+            }
         } else {
             // A server without an upstream must read only its local WAL. A standby is in that state during a failover:
             // its WAL position is being compared with those of the other nodes, it has committed to no longer follow
             // the old primary, or it is about to be promoted. The archive must neither advance it nor delay it.
-            ""
+            String::new()
         };
         self.manage(
             "restore_command",
@@ -326,6 +330,12 @@ impl SettingList<'_> {
             "a standby must fetch WAL that the primary has removed, and a server without an \
              upstream must not",
         );
+    }
+
+    /// Returns the command that reads the source's WAL, if a restore has seeded this node of a standby cluster.
+    fn seed_command(&self) -> Option<&String> {
+        let command = self.user_settings.get("restore_command");
+        command.filter(|command| self.conf.standby_cluster && is_seed_command(command))
     }
 
     fn add_operator_archiving(&mut self, kept_command: Option<&str>) {
