@@ -9,7 +9,7 @@
 use super::feature_level::feature_level;
 use super::{assessment, milliseconds, restarts, site};
 use agent_core::catalog::node_problems;
-use agent_core::cluster::{Cause, ClusterState, EpochRecord, FailoverRisk, Member, MemberKind, SyncMode};
+use agent_core::cluster::{ClusterState, EpochRecord, FailoverRisk, Member, MemberKind, SyncMode};
 use agent_core::ids::NodeId;
 use agent_core::probe_results::Disk;
 use agent_core::reason::Reason;
@@ -347,7 +347,7 @@ fn epoch_record(state: &ClusterState, record: &EpochRecord) -> wire::EpochRecord
             .collect(),
         epoch: record.epoch.0,
         holder: record.holder_name.clone(),
-        cause: cause_name(record.cause).to_owned(),
+        cause: record.cause.name().to_owned(),
         why: state.explain_grant(record),
         // The checks that permitted the promotion, as text.
         proof: record.proof.clone(),
@@ -419,21 +419,5 @@ pub(super) fn risk(state: &ClusterState, risk: &FailoverRisk) -> wire::FailoverR
         span_at_risk_ms: risk.loss_window.map(milliseconds),
         acknowledged_is_safe: risk.acknowledged_is_safe,
         target_ready: risk.target_ready,
-    }
-}
-
-fn cause_name(cause: Cause) -> &'static str {
-    match cause {
-        Cause::Creation => "creation",
-        Cause::Adoption => "adoption",
-        Cause::Failover => "failover",
-        Cause::Switchover => "switchover",
-        Cause::ManualFailover => "manual-failover",
-        // The same node got a new epoch, because it has returned, or its server failed and nobody could take over.
-        Cause::Renewal => "renewal",
-        // The same node continued in a new epoch, because a voter had already promised to support no earlier one.
-        Cause::PledgeRepair => "pledge-repair",
-        Cause::Restore => "restore",
-        Cause::Recovery => "recovery",
     }
 }

@@ -407,7 +407,7 @@ fn patroni_state(server: &Server) -> &'static str {
     match server {
         Server::NoData | Server::Down => "stopped",
         Server::Unusable { .. } => "start failed",
-        Server::Busy { job } if job == "initdb" => "initializing new cluster",
+        Server::Busy { .. } if server.runs_initdb() => "initializing new cluster",
         Server::Busy { .. } => "creating replica",
         Server::Starting { .. } => "starting",
         Server::Standby(_) | Server::Primary(_) => "running",

@@ -192,7 +192,7 @@ impl SeriesWriter<'_> {
 /// Returns Patroni's number for the server's state.
 fn state_code(server: &Server) -> f64 {
     match server {
-        Server::Busy { job } if job == "initdb" => 0.0,
+        Server::Busy { .. } if server.runs_initdb() => 0.0,
         Server::Busy { .. } => 4.0,
         Server::Primary(_) | Server::Standby(_) => 5.0,
         Server::Starting { .. } => 6.0,

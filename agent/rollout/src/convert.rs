@@ -5,7 +5,7 @@
 //! the current activity, and the class `"outside"` is a statement that must run outside a transaction.
 
 use super::step_status::StepStatus;
-use agent_core::api_states::StepProgress;
+use agent_core::api_states::{StepKind, StepProgress};
 use agent_core::cluster::{
     CancelFilter, PastRollout, Rollout, RolloutLimits, RolloutPhase, RolloutPlan, RolloutStep, StepClass,
 };
@@ -72,33 +72,33 @@ fn limits_to_proto(plan: &RolloutPlan) -> wire::Limits {
 
 pub(super) fn step(step: wire::Step) -> Result<RolloutStep, InvalidPlan> {
     let class = step.class.unwrap_or_default();
-    let class = match class.kind.as_str() {
-        "transaction" => StepClass::Transaction,
-        "create-index" => StepClass::CreateIndex {
+    let class = match StepKind::from_name(&class.kind) {
+        Some(StepKind::Transaction) => StepClass::Transaction,
+        Some(StepKind::CreateIndex) => StepClass::CreateIndex {
             table: class.table,
             index: class.object,
             unique: class.unique,
             definition: class.definition,
             if_exists: class.if_exists,
         },
-        "drop-index" => StepClass::DropIndex {
+        Some(StepKind::DropIndex) => StepClass::DropIndex {
             index: class.object,
             if_exists: class.if_exists,
         },
-        "reindex" => StepClass::Reindex {
+        Some(StepKind::Reindex) => StepClass::Reindex {
             relation: class.object,
         },
-        "detach" => StepClass::Detach {
+        Some(StepKind::Detach) => StepClass::Detach {
             parent: class.table,
             child: class.object,
         },
-        "backfill" => StepClass::Backfill {
+        Some(StepKind::Backfill) => StepClass::Backfill {
             table: class.table,
             set: class.definition,
             filter: class.filter,
         },
-        "outside" => StepClass::Outside,
-        other => return Err(InvalidPlan::UnknownClass(other.to_owned())),
+        Some(StepKind::Outside) => StepClass::Outside,
+        None => return Err(InvalidPlan::UnknownClass(class.kind)),
     };
     if step.sql.iter().all(|sql| sql.trim().is_empty()) {
         return Err(InvalidPlan::EmptyStep);
@@ -119,15 +119,15 @@ pub(super) fn step(step: wire::Step) -> Result<RolloutStep, InvalidPlan> {
     })
 }
 
-fn class_name(class: &StepClass) -> &'static str {
+fn kind_of(class: &StepClass) -> StepKind {
     match class {
-        StepClass::Transaction => "transaction",
-        StepClass::CreateIndex { .. } => "create-index",
-        StepClass::DropIndex { .. } => "drop-index",
-        StepClass::Reindex { .. } => "reindex",
-        StepClass::Detach { .. } => "detach",
-        StepClass::Backfill { .. } => "backfill",
-        StepClass::Outside => "outside",
+        StepClass::Transaction => StepKind::Transaction,
+        StepClass::CreateIndex { .. } => StepKind::CreateIndex,
+        StepClass::DropIndex { .. } => StepKind::DropIndex,
+        StepClass::Reindex { .. } => StepKind::Reindex,
+        StepClass::Detach { .. } => StepKind::Detach,
+        StepClass::Backfill { .. } => StepKind::Backfill,
+        StepClass::Outside => StepKind::Outside,
     }
 }
 
@@ -145,7 +145,7 @@ pub(super) fn rollout(rollout: &Rollout) -> wire::RolloutState {
         };
         wire::StepState {
             title: step.title(),
-            class: class_name(&step.class).to_owned(),
+            class: kind_of(&step.class).name().to_owned(),
             state: state.name().to_owned(),
             attempts: intent.map_or(0, |intent| intent.attempt),
             took_ms: report.took_ms,

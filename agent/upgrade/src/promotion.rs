@@ -33,16 +33,17 @@ impl From<&EpochRecord> for Promotion {
 
 impl From<&wire::EpochRecord> for Promotion {
     fn from(record: &wire::EpochRecord) -> Promotion {
+        let cause = Cause::from_name(&record.cause);
         Promotion {
             timeline: record.timeline,
             at: WallTime(record.granted_at_unix_ms),
-            clean_switchover: record.cause == "switchover"
+            clean_switchover: cause == Some(Cause::Switchover)
                 && EpochRecord::continues_clean_shutdown(
                     &record.why,
                     record.lsn.as_ref().and_then(|it| it.parse().ok()),
                 ),
             lossy: record.may_have_lost_bytes.is_some()
-                || matches!(record.cause.as_str(), "restore" | "recovery"),
+                || matches!(cause, Some(Cause::Restore | Cause::Recovery)),
         }
     }
 }

@@ -42,6 +42,43 @@ wire_names!(DrillPhase {
     Failed => "failed",
 });
 
+/// The result of comparing a backup or a standby with the primary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ComparisonOutcome {
+    Equal,
+    Different,
+    NotCompared,
+}
+
+wire_names!(ComparisonOutcome {
+    Equal => "equal",
+    Different => "different",
+    NotCompared => "not-compared",
+});
+
+/// The class of a rollout's step, without the objects that it changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StepKind {
+    Transaction,
+    CreateIndex,
+    DropIndex,
+    Reindex,
+    Detach,
+    Backfill,
+    /// A statement that must run outside a transaction.
+    Outside,
+}
+
+wire_names!(StepKind {
+    Transaction => "transaction",
+    CreateIndex => "create-index",
+    DropIndex => "drop-index",
+    Reindex => "reindex",
+    Detach => "detach",
+    Backfill => "backfill",
+    Outside => "outside",
+});
+
 /// How far a step of a rollout has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StepProgress {

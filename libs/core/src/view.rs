@@ -170,7 +170,15 @@ pub enum Server {
     Unresponsive { why: String },
 }
 
+/// The `job` of [`Server::Busy`] while the data directory is being created.
+pub const INITDB_JOB: &str = "initdb";
+
 impl Server {
+    #[must_use]
+    pub fn runs_initdb(&self) -> bool {
+        matches!(self, Server::Busy { job } if job == INITDB_JOB)
+    }
+
     /// Returns whether the server has answered the status query. A standby does so before its end of WAL is known.
     #[must_use]
     pub fn answers_queries(&self) -> bool {

@@ -31,9 +31,12 @@ pub(crate) use wire_names;
 
 #[cfg(test)]
 mod tests {
-    use crate::api_states::{BackupPhase, CheckVerdict, DrillPhase, Power, StepProgress};
+    use crate::api_states::{
+        BackupPhase, CheckVerdict, ComparisonOutcome, DrillPhase, Power, StepKind, StepProgress,
+    };
     use crate::cluster::{
-        JobKind, MemberKind, RestorePhase, RolloutPhase, SitePhase, SyncMode, UpgradePhase, UpgradeRequest,
+        Cause, JobKind, MemberKind, RestorePhase, RolloutPhase, SitePhase, SyncMode, UpgradePhase,
+        UpgradeRequest,
     };
     use crate::view::{FenceLayerState, MemberRole, MemberState, WatchdogState};
 
@@ -56,6 +59,7 @@ mod tests {
             WatchdogState
         );
         check!(BackupPhase, CheckVerdict, DrillPhase, Power, StepProgress);
+        check!(Cause, ComparisonOutcome, StepKind);
         check!(
             JobKind,
             RestorePhase,

@@ -7,6 +7,7 @@
 use super::CompareError;
 use crate::Archive;
 use crate::differences::Differences;
+use agent_core::api_states::ComparisonOutcome;
 use agent_core::cluster::{
     COMPARISON_LEVEL, ClusterState, Command, ComparisonRecord, DataDifference, JobCommand, Rotation,
     TablePosition,
@@ -27,10 +28,9 @@ const MAX_NOT_COMPARED: usize = 100;
 /// The number of differences that the summary names.
 const NAMED_DIFFERENCES: usize = 3;
 
-// The values of `Comparison::outcome`.
-pub(crate) const DIFFERENT: &str = "different";
-const EQUAL: &str = "equal";
-const NOT_COMPARED: &str = "not-compared";
+pub(crate) fn is_different(comparison: &Comparison) -> bool {
+    ComparisonOutcome::from_name(&comparison.outcome) == Some(ComparisonOutcome::Different)
+}
 
 /// What was compared with the primary.
 pub(crate) enum Subject {
@@ -105,7 +105,7 @@ pub(crate) struct Findings {
 
 /// The values of the fields with the same names in a `Comparison`.
 struct Conclusion {
-    outcome: &'static str,
+    outcome: ComparisonOutcome,
     summary: String,
 }
 
@@ -189,7 +189,7 @@ impl Findings {
         }
         let not_compared = self.not_compared.iter().take(MAX_NOT_COMPARED);
         Comparison {
-            outcome: outcome.to_owned(),
+            outcome: outcome.name().to_owned(),
             summary,
             lsn: self.lsn.map(|lsn| lsn.to_string()).unwrap_or_default(),
             tables: self.tables,
@@ -248,17 +248,17 @@ impl Findings {
         let name = subject.name();
         if !differences.is_empty() {
             return Conclusion {
-                outcome: DIFFERENT,
+                outcome: ComparisonOutcome::Different,
                 summary: describe_differences(&name, differences),
             };
         }
         match self.lsn {
             Some(lsn) if self.tables > 0 || self.rows > 0 => Conclusion {
-                outcome: EQUAL,
+                outcome: ComparisonOutcome::Equal,
                 summary: self.describe_equal(&name, lsn),
             },
             _ => Conclusion {
-                outcome: NOT_COMPARED,
+                outcome: ComparisonOutcome::NotCompared,
                 summary: self.describe_not_compared(&name),
             },
         }
@@ -301,7 +301,7 @@ impl Findings {
         let (comparison, mut record) = self.conclude(subject, subject.last_record(&state));
         record.ended = stamp();
         // Mark the backups before the proposal, so that no node is built from them in between.
-        let differences = match comparison.outcome == DIFFERENT {
+        let differences = match is_different(comparison) {
             true => subject.as_difference(),
             false => Differences::default(),
         };
@@ -409,7 +409,7 @@ mod tests {
         wrong.differences.push((at(10), "table \"orders\"".to_owned()));
         let (result, record) = wrong.conclude(&backup("bad"), Some(&passed));
         assert!(
-            result.outcome == DIFFERENT && result.summary.contains("orders"),
+            is_different(&result) && result.summary.contains("orders"),
             "{result:?}"
         );
         assert_eq!((record.next, record.completed), (START, None));
@@ -417,7 +417,7 @@ mod tests {
         let after = |findings: Findings, chain| {
             let (result, record) = findings.conclude(&backup(chain), Some(&record));
             (
-                result.outcome == DIFFERENT,
+                is_different(&result),
                 record.differences.len(),
                 record.completed.is_some(),
             )

@@ -11,7 +11,7 @@ use super::temp_server::{TempServer, pause_settings, promote_settings};
 use super::temp_server_client::TempServerClient;
 use super::{DrillResult, DrillScope, checks};
 use crate::Archive;
-use crate::compare::report::{DIFFERENT, Findings, Subject};
+use crate::compare::report::{Findings, Subject, is_different};
 use crate::disk_space::free_bytes;
 use crate::wal::command;
 use agent_core::api_states::DrillPhase;
@@ -166,7 +166,7 @@ async fn publish_comparison(
 ) -> Result<(), DrillError> {
     let comparison = findings.publish(archive, consensus, subject).await;
     let comparison = result.comparison.insert(comparison);
-    if comparison.outcome == DIFFERENT {
+    if is_different(&comparison) {
         return Err(DrillError::Differs(comparison.summary.clone()));
     }
     Ok(())

@@ -26,7 +26,7 @@ impl DataDirectory<'_> {
     }
 
     async fn initdb_inner(self) -> Result<SystemId, PgError> {
-        let _claim = self.claim("initialize the data directory", "initdb")?;
+        let _claim = self.claim("initialize the data directory", agent_core::view::INITDB_JOB)?;
         self.require_absent()?;
         for locale in LOCALES {
             let staging_dir = self.create_staging_dir()?;

@@ -7,6 +7,7 @@ use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, bytes, or_dash, text_or_dash};
 use crate::wall_time::{format_duration, utc};
+use agent_core::api_states::ComparisonOutcome;
 use clap::ArgGroup;
 use proto::archive::{CompareStandbyRequest, Comparison, DrillOutcome, DrillRequest};
 use std::io::IsTerminal;
@@ -62,11 +63,13 @@ async fn compare_standby(globals: &Globals, standby: &str) -> Result<(), Failure
     let message = stream.message().await.map_err(|status| agent.failed(&status))?;
     let comparison = message.ok_or_else(|| agent.stream_closed())?;
     warn_not_compared(&comparison);
-    match comparison.outcome.as_str() {
-        "equal" if globals.output == Format::Json => output::json(&comparison),
-        "equal" => output::line(comparison.summary),
-        "different" => Err(Failure::refused("standby-differs", comparison.summary)),
-        _ => Err(Failure::refused("not-compared", comparison.summary)),
+    match ComparisonOutcome::from_name(&comparison.outcome) {
+        Some(ComparisonOutcome::Equal) if globals.output == Format::Json => output::json(&comparison),
+        Some(ComparisonOutcome::Equal) => output::line(comparison.summary),
+        Some(ComparisonOutcome::Different) => Err(Failure::refused("standby-differs", comparison.summary)),
+        Some(ComparisonOutcome::NotCompared) | None => {
+            Err(Failure::refused("not-compared", comparison.summary))
+        }
     }
 }
 

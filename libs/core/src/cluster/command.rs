@@ -392,6 +392,18 @@ pub enum Cause {
     Recovery,
 }
 
+crate::wire_names::wire_names!(Cause {
+    Creation => "creation",
+    Adoption => "adoption",
+    Failover => "failover",
+    Switchover => "switchover",
+    ManualFailover => "manual-failover",
+    Renewal => "renewal",
+    PledgeRepair => "pledge-repair",
+    Restore => "restore",
+    Recovery => "recovery",
+});
+
 /// A node's confirmation that it has durably pledged to the requested epoch.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Release {

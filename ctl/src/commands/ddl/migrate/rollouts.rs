@@ -7,7 +7,7 @@ use super::{Run, directory};
 use crate::failure::Failure;
 use crate::output::confirm;
 use crate::session::{Intent, Session};
-use agent_core::api_states::StepProgress;
+use agent_core::api_states::{StepKind, StepProgress};
 use agent_core::cluster::RolloutPhase;
 use ddl::migrate::{CONCURRENT_CHANGE, File, Series, State};
 use ddl::plan::Step;
@@ -73,7 +73,7 @@ fn has_no_effect(rollout: &RolloutState) -> bool {
     let mut file_steps = rollout.steps.iter().skip(1);
     file_steps.all(|step| match StepProgress::from_name(&step.state) {
         Some(StepProgress::Waiting) => true,
-        Some(StepProgress::Begun) => step.class == "create-index",
+        Some(StepProgress::Begun) => StepKind::from_name(&step.class) == Some(StepKind::CreateIndex),
         Some(StepProgress::Done) | None => false,
     })
 }
