@@ -33,6 +33,7 @@ use crate::session::Session;
 use agent_core::cluster::InitialState;
 use agent_core::view::MemberState;
 use node_file::{HBA, NodeFile};
+use proto::control::Settings;
 use rebuild::Rebuilt;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -161,11 +162,20 @@ struct NodeOptions {
     replaced_state_files: &'static [&'static str],
 }
 
+/// What a new setup does with the data directory of a node that has left its cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FormerData {
+    /// It becomes the default of `--data-dir`.
+    Adopt,
+    Ignore,
+}
+
 impl Options {
-    /// Prepares a machine that has left its cluster for a new setup, which by default `adopts` its server again.
-    fn reuse_node_that_has_left(&mut self, adopts: bool) -> Result<(), Failure> {
+    /// If this machine has left a cluster with `pgctl leave`, renames its old files so that it can be set up again.
+    fn reuse_node_that_has_left(&mut self, former_data: FormerData) -> Result<(), Failure> {
         let data_dir = super::leave::set_aside_if_left(&self.config)?;
-        if adopts && !self.node.witness && self.node.data_dir.is_none() {
+        let needs_data_dir = !self.node.witness && self.node.data_dir.is_none();
+        if former_data == FormerData::Adopt && needs_data_dir {
             self.node.data_dir = data_dir;
         }
         Ok(())
@@ -192,8 +202,11 @@ fn setup_error(message: String, hint: &str) -> Failure {
 
 /// Runs `pgctl init`: writes the configuration unless it exists, starts the agent, and prints the join command.
 pub async fn init(globals: &Globals, mut args: InitArgs) -> Result<(), Failure> {
-    args.options
-        .reuse_node_that_has_left(args.rebuild.from_repository.is_none())?;
+    let former_data = match args.rebuild.from_repository {
+        Some(_) => FormerData::Ignore,
+        None => FormerData::Adopt,
+    };
+    args.options.reuse_node_that_has_left(former_data)?;
     let args = &args;
     let node = &args.options.node;
     check_init_options(globals, args)?;
@@ -201,29 +214,26 @@ pub async fn init(globals: &Globals, mut args: InitArgs) -> Result<(), Failure> 
     // The cluster also counts as new when the command is repeated after a failure.
     let is_new_with_repository =
         rebuilt.is_none() && node.repository.is_some() && file.could_bootstrap_alone()?;
-    let has_data = file.system_id().is_some();
+    // This must be read before the agent starts, because the agent creates a missing database.
+    let is_adopted = file.system_id().is_some();
     let session = open_session(globals, file.peer()?, &file.secret_file())?;
     let is_started = service::start(&args.options)?;
     let waits = is_started && !args.options.no_wait;
     if waits {
         wait_for_first_node(&session, &file, rebuilt.as_ref()).await?;
     }
-    // A node that loses its state must not create a second cluster.
-    let settings = super::config::read_from(&session).await.ok();
-    if let Some(settings) = &settings {
-        file.forbid_bootstrap()?;
-        let entries = settings.settings.iter().find(|it| it.key == HBA);
-        file.check_allows(node, entries.map(|it| &it.value))?;
-    }
+    let settings = confirm_cluster_exists(&session, &mut file, node).await?;
     if is_new_with_repository {
-        // An adopted database may take hours to back up, and may need a restart before it archives.
-        let backs_up = waits && !has_data && !node.no_repository_check;
-        let has_backup = backs_up && backups::take_first(&session, file.name()?).await;
-        backups::print_schedules(&file, settings.as_ref(), args.checklist.has_retention());
-        if !has_backup {
-            backups::print_missing_backup(has_data);
-        }
+        let first_backup = if is_adopted {
+            FirstBackup::SkipAdopted
+        } else if waits && !node.no_repository_check {
+            FirstBackup::Take
+        } else {
+            FirstBackup::SkipUnverified
+        };
+        begin_backups(args, &session, &file, settings.as_ref(), first_backup).await?;
     }
+
     let command = join_command(&session, &file, args.token_uses).await?;
     if file.could_bootstrap_alone()? {
         eprintln!(
@@ -232,6 +242,49 @@ pub async fn init(globals: &Globals, mut args: InitArgs) -> Result<(), Failure> 
         );
     }
     print_result(globals.output, &file, rebuilt.as_ref(), is_started, &command)
+}
+
+/// Returns the cluster's settings if the agent reports them, which proves that the cluster exists. In that case, it also
+/// updates `node.toml`, so that the node cannot create a second cluster if it loses its state, and checks that the
+/// settings admit the networks of `--allow`.
+async fn confirm_cluster_exists(
+    session: &Session,
+    file: &mut NodeFile,
+    node: &NodeOptions,
+) -> Result<Option<Settings>, Failure> {
+    let Ok(settings) = super::config::read_from(session).await else {
+        return Ok(None);
+    };
+    file.forbid_bootstrap()?;
+    let entries = settings.settings.iter().find(|it| it.key == HBA);
+    file.check_allows(node, entries.map(|it| &it.value))?;
+    Ok(Some(settings))
+}
+
+/// Whether `pgctl init` takes a new cluster's first backup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FirstBackup {
+    Take,
+    /// An adopted database may take hours to back up, and may need a restart before it archives.
+    SkipAdopted,
+    /// The server or the repository is not known to be ready.
+    SkipUnverified,
+}
+
+/// Takes the first backup if that is wanted, and prints the schedules of the later ones.
+async fn begin_backups(
+    args: &InitArgs,
+    session: &Session,
+    file: &NodeFile,
+    settings: Option<&Settings>,
+    first_backup: FirstBackup,
+) -> Result<(), Failure> {
+    let has_backup = first_backup == FirstBackup::Take && backups::take_first(session, file.name()?).await;
+    backups::print_schedules(file, settings, args.checklist.has_retention());
+    if !has_backup {
+        backups::print_missing_backup(first_backup == FirstBackup::SkipAdopted);
+    }
+    Ok(())
 }
 
 /// Rebuilds the node from a repository, reuses its existing configuration, or configures it as a new node. Returns its
@@ -264,8 +317,9 @@ async fn wait_for_first_node(
 ) -> Result<(), Failure> {
     let needs_standby = rebuilt.is_some_and(|it| it.needs_standby);
     wait::until_ready(session, session, file.name()?, |cluster, member| {
-        safety::primary_is_open(cluster)
-            || (needs_standby && member.holder && member.state() == Some(MemberState::Running))
+        // `holder` marks the primary.
+        let is_running_primary = member.holder && member.state() == Some(MemberState::Running);
+        safety::primary_is_open(cluster) || (needs_standby && is_running_primary)
     })
     .await?;
     if let Some(rebuilt) = rebuilt {

@@ -100,8 +100,10 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let database = &scripts.database;
     let runnable = files::runnable(&scripts.paths)?;
     let (session, any_agent) = (globals.session()?, agents::session_without_timeout(globals)?);
+    // Files from a directory are recorded in the database, so that they run only once.
     let directories = DirectoryFiles::load(&session, scripts, &runnable).await?;
     let texts = apply_once::pending(scripts, &runnable, directories.as_ref())?;
+    // The schema must be as current as those records, so it comes from the same agent.
     let agent = directories
         .as_ref()
         .map_or(&any_agent, |files| &files.records.primary);
@@ -122,10 +124,9 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     if let Some(directories) = &directories {
         planned.steps = directories.with_records(&session, &planned.steps).await?;
     }
-    scripts
-        .search_path
-        .iter()
-        .for_each(|path| path.apply(&mut planned.steps));
+    if let Some(search_path) = &scripts.search_path {
+        search_path.apply(&mut planned.steps);
+    }
     execute(globals, &planned.name, database, &planned.steps, options).await
 }
 
@@ -245,14 +246,7 @@ pub async fn follow(session: &Session, id: &str) -> Result<Status, Failure> {
                     eprintln!("{}", escape_control(&line));
                     last_line = line;
                 }
-                let phase = status
-                    .rollout
-                    .as_ref()
-                    .and_then(|rollout| RolloutPhase::from_name(&rollout.phase));
-                if matches!(
-                    phase,
-                    Some(RolloutPhase::Done | RolloutPhase::Failed | RolloutPhase::Aborted)
-                ) {
+                if has_ended(&status) {
                     return Ok(status);
                 }
                 String::new()
@@ -274,8 +268,24 @@ pub async fn follow(session: &Session, id: &str) -> Result<Status, Failure> {
                 hint: "The rollout continues in the background. Check `pgctl ddl status`.".to_owned(),
             });
         }
-        tokio::time::sleep((begun.elapsed() / 8).clamp(POLL_INTERVAL / 15, POLL_INTERVAL)).await;
+        tokio::time::sleep(poll_delay(begun.elapsed())).await;
     }
+}
+
+fn has_ended(status: &Status) -> bool {
+    let phase = status
+        .rollout
+        .as_ref()
+        .and_then(|rollout| RolloutPhase::from_name(&rollout.phase));
+    matches!(
+        phase,
+        Some(RolloutPhase::Done | RolloutPhase::Failed | RolloutPhase::Aborted)
+    )
+}
+
+/// Polls often at first, so that the end of a short rollout is seen promptly, and slows down to `POLL_INTERVAL`.
+fn poll_delay(elapsed: Duration) -> Duration {
+    (elapsed / 8).clamp(POLL_INTERVAL / 15, POLL_INTERVAL)
 }
 
 /// Reports the outcome of a rollout that has ended, and fails unless it is `done`. `longest_stall_ms` is the longest

@@ -133,7 +133,8 @@ impl DirectoryFiles {
         if let Some(rollout) = now.as_ref().and_then(Records::unfinished_rollout) {
             return Err(records::blocked_by(rollout));
         }
-        if now.is_none_or(|now| now.history.revision != self.records.history.revision) {
+        let is_unchanged = now.is_some_and(|now| now.history.revision == self.records.history.revision);
+        if !is_unchanged {
             return Err(Failure::refused(
                 "migrations-changed",
                 ddl::migrate::CONCURRENT_CHANGE,
@@ -143,10 +144,8 @@ impl DirectoryFiles {
         for ToolTable { tool, table } in self.tables.iter().flatten() {
             records::take_lock_of(*tool, &self.request.database, &table.name, &mut guarded);
         }
-        Ok(guarded
-            .chunk_by(|left, right| left.path == right.path)
-            .flat_map(|file| self.record_file(file))
-            .collect())
+        let steps_by_file = guarded.chunk_by(|left, right| left.path == right.path);
+        Ok(steps_by_file.flat_map(|file| self.record_file(file)).collect())
     }
 
     /// Returns the statements that fail if a version table or the history has changed since it was read.
@@ -172,6 +171,7 @@ impl DirectoryFiles {
         };
         append_record(&mut steps, path, vec![store_sql(entry)]);
         let record_at = steps.len() - 1;
+        // The file has a step at that index unless the record got one of its own.
         let mut undo = match file_steps.get(record_at) {
             // The step is irreversible, and stays so.
             Some(shared_step) if shared_step.undo.is_empty() => return steps,
@@ -213,6 +213,7 @@ fn with_guards(steps: &[Step], guards: Vec<String>) -> Vec<Step> {
         [first, rest @ ..] if first.class == Class::Transaction => {
             let mut guarded = vec![first.clone()];
             append_record(&mut guarded, &first.path, guards);
+            // The guards change nothing, so the step is reverted as before.
             guarded[0].undo.clone_from(&first.undo);
             guarded.extend_from_slice(rest);
             guarded
@@ -236,7 +237,11 @@ pub fn pending(
     files: Option<&DirectoryFiles>,
 ) -> Result<Vec<(String, String)>, Failure> {
     let mut pending = runnable.texts.clone();
-    pending.retain(|(path, _)| scripts.again || files.is_none_or(|files| files.is_pending(path)));
+    if !scripts.again
+        && let Some(files) = files
+    {
+        pending.retain(|(path, _)| files.is_pending(path));
+    }
     let paths = BTreeSet::from_iter(pending.iter().map(|(path, _)| Path::new(path)));
     let history = files.into_iter().flat_map(DirectoryFiles::recorded_in_schema);
     let recorded = BTreeSet::from_iter(history.map(|entry| entry.file.as_str()));

@@ -1,5 +1,8 @@
 //! Collects and reads the SQL files for `pgctl ddl`. Paths keep their command-line order, and `ddl::migrate::layout`
-//! selects and orders the files of a directory. Down migrations, the scripts that revert a change, are normally skipped.
+//! selects and orders the files of a directory, as its migration tool (such as Flyway or Diesel) would.
+//!
+//! A *down migration* reverts a change, and is normally skipped. It is a file of its own, or follows the *up section* in
+//! the same file. A file's `objection` is the reason why pgctl cannot run it.
 
 use crate::failure::Failure;
 use crate::output::escape_control;
@@ -51,6 +54,7 @@ pub struct CollectedFiles {
 impl CollectedFiles {
     fn add_directory(&mut self, root: &Path) -> Result<(), String> {
         let tree = tree(root).map_err(|error| error.to_string())?;
+        // Without a database, no version table can show which tool is in use.
         let directory = tree.detect(|_| false).and_then(|tool| tree.read(tool));
         let directory = directory.map_err(|error| match error {
             ddl::migrate::Error::NoMigrations(_) if tree.files.keys().any(|it| Tree::needs_content(it)) => {
@@ -69,6 +73,7 @@ impl CollectedFiles {
                     reason: reason.clone(),
                 }),
                 Some(objection @ Objection::Missing) => Err(ReadError::whole_file(objection)),
+                // A migration in a programming language has no SQL to analyze.
                 Some(Objection::Program) => Ok(String::new()),
                 _ => Ok(migration.file.text.clone()),
             };
@@ -207,6 +212,7 @@ pub fn runnable(paths: &[PathBuf]) -> Result<Runnable, Failure> {
         eprintln!("pgctl: {}: {SKIPPED_DOWN_MIGRATION}", escape_control(path));
     }
     let is_named = |path: &str| paths.iter().any(|it| it == Path::new(path));
+    // Flyway's conventions apply to all individually named files if one of them has the name of a Flyway migration.
     let is_among_flyway = found
         .sources
         .iter()
@@ -224,6 +230,7 @@ pub fn runnable(paths: &[PathBuf]) -> Result<Runnable, Failure> {
         texts.push((path, text));
     }
     let options = ddl::lint::Options {
+        // These files run outside a transaction.
         alone: found.non_transactional,
         up_sections: found.up_sections,
         ..Default::default()
@@ -249,7 +256,10 @@ fn read_script_configuration(script: &str) -> Result<Option<String>, Failure> {
 fn report_down_sections(path: &str, text: &str, up: Option<&UpSection>) {
     let down_lines = match up {
         Some(up) => Vec::from_iter(up.down_line),
-        None => strip_down_sections(text).1,
+        None => {
+            let (_, first_lines) = strip_down_sections(text);
+            first_lines
+        }
     };
     for line in down_lines {
         eprintln!(

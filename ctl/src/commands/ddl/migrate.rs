@@ -1,8 +1,15 @@
-//! `pgctl ddl migrate`: applies each pending file of a directory once, in a rollout of its own. A database
-//! without tables gets many files in one rollout, as they are written.
+//! `pgctl ddl migrate`: applies each pending file of a migration directory exactly once.
 //!
-//! The command keeps no state. Before each file, it reads the database's records again and derives the next action from
-//! them. The rollout's first step fails if they have changed since, and its last step records the file.
+//! * A *rollout* is a schema change that the agents execute in resumable steps. Each file normally gets its own. A
+//!   database without tables gets a *batch* instead: one rollout with many files, as they are written.
+//! * The *records* say which files have run. They are pgctl's table `pgctl.migrations` (the *history*), and the version
+//!   table of the migration tool for which the directory was written.
+//! * A `Series` is the directory's files, each with its state according to the records. A file is *dirty* if it was
+//!   started but not completed, and *unrecorded* if the tool has applied it, but the history lacks its checksum.
+//!
+//! The command keeps no state. Before each file, it reads the records again and derives the next action from them.
+//! `settled_records` does so once no rollout is unfinished. A rollout's first step fails if the records have changed
+//! since, and its last step records the file.
 
 mod checks;
 mod directory;
@@ -22,7 +29,7 @@ use crate::session::Session;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use ddl::migrate::layout::{Directory, Tree};
 use ddl::migrate::{Migration, Series, State, Status, Tool};
-use ddl::plan::append_record;
+use ddl::plan::{Step, append_record};
 use files_to_steps::Origin;
 use rollouts::{ReadMode, is_refusal};
 use serde_json::json;
@@ -118,6 +125,7 @@ struct Run<'a> {
     origin: Option<Origin>,
     /// Whether the next file runs in a rollout of its own, because it has failed among others.
     runs_alone: bool,
+    /// Whether `--yes` or an earlier answer covers the prompts of `confirm_once`.
     is_confirmed: bool,
     /// The files that this invocation has run or marked.
     changed: BTreeSet<String>,
@@ -166,15 +174,16 @@ impl Run<'_> {
             match Box::pin(self.advance()).await {
                 Ok(Some(series)) => return Ok(series),
                 Ok(None) => failing_since = None,
-                // Another client is making progress, which may take any time.
+                // Another client has changed the records. It is making progress, which may take any time.
                 Err(failure) if rollouts::is_overtaken(&failure) => {
                     failing_since = None;
                     tokio::time::sleep(records::RETRY_DELAY).await;
                 }
-                Err(failure)
-                    if records::is_transient(&failure)
-                        && failing_since.get_or_insert_with(Instant::now).elapsed() < NO_RESPONSE_TIMEOUT =>
-                {
+                Err(failure) if records::is_transient(&failure) => {
+                    let first_failure = failing_since.get_or_insert_with(Instant::now);
+                    if first_failure.elapsed() >= NO_RESPONSE_TIMEOUT {
+                        return Err(failure);
+                    }
                     tokio::time::sleep(records::RETRY_DELAY).await;
                 }
                 Err(failure) => return Err(failure),
@@ -193,6 +202,7 @@ impl Run<'_> {
         Ok((progress == Progress::NothingLeft).then_some(series))
     }
 
+    /// Runs one rollout. It records the unrecorded files if there are any, or else runs a batch or the next pending file.
     async fn apply_next(&mut self, records: &Records, series: &Series) -> Result<Progress, Failure> {
         self.check_series(records, series).await?;
         let unrecorded = series.select(|state| state == State::Unrecorded);
@@ -212,6 +222,7 @@ impl Run<'_> {
         Ok(Progress::RanRollout)
     }
 
+    /// Fails if the files conflict with the records. The first call that finds a pending file also sets `origin`.
     async fn check_series(&mut self, records: &Records, series: &Series) -> Result<(), Failure> {
         if self.origin.is_none() && !series.select(State::is_pending).is_empty() {
             let origin = Origin::read(self.args, records, series).await?;
@@ -234,7 +245,10 @@ impl Run<'_> {
         pending: &[&Migration],
     ) -> Result<bool, Failure> {
         let steps = self.batch_steps(series, pending)?;
-        let batch = &pending[..steps.len().saturating_sub(1)];
+        // The first step checks the records, and each further step is one file.
+        let file_count = steps.len().saturating_sub(1);
+        let batch = &pending[..file_count];
+        // A file that has run and is pending again is left to `apply`, which reports the lost record.
         let Some(first) = batch.first().filter(|it| !self.changed.contains(&it.file.name)) else {
             return Ok(false);
         };
@@ -262,6 +276,7 @@ impl Run<'_> {
         Ok(true)
     }
 
+    /// Plans one file, asks for confirmation, and runs it in a rollout of its own.
     async fn apply(
         &mut self,
         records: &Records,
@@ -279,17 +294,13 @@ impl Run<'_> {
         let schema = planning::fetch_schema(&records.primary, &self.args.database).await;
         // If another client has applied the file meanwhile, the dump and the plan could report false errors.
         self.ensure_unchanged(records, ReadMode::ReadOnly).await?;
-        let mut steps = self.plan(schema?, &[migration])?;
+        let steps = self.plan(schema?, &[migration])?;
         checks::check_dangers(self.args, &steps)?;
         confirm(
             &format!("Apply {:?} to database {:?}?", file.name, self.args.database),
             self.args.yes,
         )?;
-        let mut file_steps = steps.split_off(1);
-        let path = self.args.directory.join(&file.name).display().to_string();
-        append_record(&mut file_steps, &path, series.finish(migration));
-        let start = series.start(migration, file_steps.len() == 1);
-        file_steps.insert(0, records::step(start.sql, start.undo));
+        let file_steps = self.with_record_keeping(series, migration, steps);
         let result = self
             .execute(records, series, &rollouts::name(file), file_steps)
             .await;
@@ -303,6 +314,28 @@ impl Run<'_> {
         result?;
         self.changed.insert(file.name.clone());
         Ok(())
+    }
+
+    /// Completes the `planned` steps of a file. The placeholder at their start becomes the check that the file is still
+    /// pending, and the last step also records the file.
+    fn with_record_keeping(
+        &self,
+        series: &Series,
+        migration: &Migration,
+        mut planned: Vec<Step>,
+    ) -> Vec<Step> {
+        let mut steps = planned.split_off(1);
+        let path = self
+            .args
+            .directory
+            .join(&migration.file.name)
+            .display()
+            .to_string();
+        append_record(&mut steps, &path, series.finish(migration));
+        let is_atomic = steps.len() == 1;
+        let start = series.start(migration, is_atomic);
+        steps.insert(0, records::step(start.sql, start.undo));
+        steps
     }
 
     async fn is_applied_now(&mut self, migration: &Migration) -> Result<bool, Failure> {
@@ -383,9 +416,8 @@ impl Run<'_> {
             .map(|at| &series.migrations[at])
             .collect();
         if self.args.baseline.is_some() {
-            checks::check_states(&statuses[..=target], |state| {
-                !matches!(state, State::Dirty | State::Edited)
-            })?;
+            let is_allowed = |state: State| !matches!(state, State::Dirty | State::Edited);
+            checks::check_states(&statuses[..=target], is_allowed)?;
         }
         if wanted.is_empty() {
             return Ok(Progress::NothingLeft);

@@ -1,5 +1,8 @@
 //! Reads from the primary which migration files a database has received. A standby could lag, and report an applied
 //! file as pending.
+//!
+//! These *records* are pgctl's table `pgctl.migrations` (the *history*), and the *version tables* of migration tools such
+//! as Flyway. The files run in *rollouts*: schema changes that the agents execute as the database role `rollout.role`.
 
 use super::agents::{self, call_rollout};
 use super::apply::NO_RESPONSE_TIMEOUT;
@@ -136,6 +139,7 @@ pub async fn read(session: &Session, request: &MigrationsRequest) -> Result<Opti
     loop {
         let executor = agents::status(session).await?.executor;
         let failure = match read_once(session, executor, request).await {
+            // `changing` invalidates the records, and no unfinished rollout explains that to the caller.
             Ok(Some(records)) if records.reply.changing && records.unfinished_rollout().is_none() => {
                 Failure::refused(
                     "rollout-under-way",
@@ -152,7 +156,11 @@ pub async fn read(session: &Session, request: &MigrationsRequest) -> Result<Opti
     }
 }
 
-/// Asks the configured agents, and then the primary's agent at the address that its peers use.
+/// Asks the configured agents, and then the primary's agent at `executor`, the address that its peers use. That address
+/// is empty without a primary.
+///
+/// Returns `None` if the primary's agent is too old. If that agent does not answer, it is assumed to be too old when all
+/// the configured agents that have answered are.
 async fn read_once(
     session: &Session,
     executor: String,
@@ -163,6 +171,7 @@ async fn read_once(
         match ask(agent.with_min_timeout(READ_TIMEOUT), request).await {
             Ok(None) => found_old_agent = true,
             Err(Failure::Unreachable { .. }) => {}
+            // This agent knows the request, but cannot serve it, for example because it is not the primary's.
             Err(failure) if is_transient(&failure) => found_current_agent = true,
             result => return result,
         }
@@ -178,6 +187,7 @@ async fn read_once(
     }
 }
 
+/// Asks one agent. Returns `None` if it is too old to know the request.
 async fn ask(agent: Session, request: &MigrationsRequest) -> Result<Option<Records>, Failure> {
     let rpc = async |mut client: agents::Client| match client.migrations(request.clone()).await {
         Err(status) if crate::session::is_unknown_method(&status) => Ok(Response::new(None)),
@@ -213,6 +223,7 @@ pub fn step(sql: Vec<String>, undo: Vec<String>) -> Step {
     } else {
         undo
     };
+    // With no step to append to, `append_record` creates one.
     let mut steps = Vec::new();
     ddl::plan::append_record(&mut steps, "", sql);
     Step {

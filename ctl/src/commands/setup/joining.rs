@@ -5,8 +5,8 @@
 
 use super::node_file::{self, HBA, NodeFile};
 use super::{
-    JoinArgs, NodeOptions, Options, machine, network, new_secret_file, open_session, prerequisites,
-    private_file, repositories, service, setup_error, shared, token, wait,
+    FormerData, JoinArgs, NodeOptions, Options, machine, network, new_secret_file, open_session,
+    prerequisites, private_file, repositories, service, setup_error, shared, token, wait,
 };
 use crate::failure::Failure;
 use crate::globals::Globals;
@@ -33,7 +33,7 @@ async fn configure_joining_node(
     if let Ok(Some(record)) = record
         && record.config.contains_key("address.primary")
     {
-        node.port = node.port.or_else(|| Some(record.members.first()?.server()?.1));
+        node.port = node.port.or_else(|| server_port(record));
     }
     let address = machine::address(&node, Some(member))?;
     let mut file = NodeFile::new(&options.config, &node, &cluster.name, address, Some(cluster))?;
@@ -43,6 +43,7 @@ async fn configure_joining_node(
     let mut new_files = Vec::new();
     match record.as_ref().map_err(Failure::clone)? {
         Some(record) => {
+            // Drop the networks of `--allow` that the cluster already admits.
             let entries = Vec::from_iter(record.state.settings.get(HBA).iter().flat_map(|it| it.lines()));
             node.allow
                 .retain(|it| !entries.contains(&node_file::hba_entry(it).as_str()));
@@ -60,9 +61,15 @@ async fn configure_joining_node(
     Ok((file, new_files))
 }
 
+/// Returns the PostgreSQL port of the record's first member.
+fn server_port(record: &ClusterRecord) -> Option<u16> {
+    let (_, port) = record.members.first()?.server()?;
+    Some(port)
+}
+
 /// Runs `pgctl join`: fetches the cluster secret, writes the configuration, registers the node and starts the agent.
 pub async fn join(globals: &Globals, mut args: JoinArgs) -> Result<(), Failure> {
-    args.options.reuse_node_that_has_left(true)?;
+    args.options.reuse_node_that_has_left(FormerData::Adopt)?;
     let Options { node, config, .. } = &args.options;
     // Parse the argument as an agent's address. `parse` takes and returns a list, which here has one element.
     let member = crate::context::parse([args.member.as_str()])?.concat();
@@ -95,15 +102,26 @@ pub async fn join(globals: &Globals, mut args: JoinArgs) -> Result<(), Failure> 
         .into_iter()
         .chain(secret)
         .try_for_each(NewFile::finish)?;
+    register_and_start(globals, &args.options, &session, &cluster, &file).await
+}
+
+/// Makes the configured node a member, starts its agent, and reports the result once the node is ready.
+async fn register_and_start(
+    globals: &Globals,
+    options: &Options,
+    session: &Session,
+    cluster: &Cluster,
+    file: &NodeFile,
+) -> Result<(), Failure> {
     let name = file.name()?;
     // Register the node with the cluster, unless an earlier run has done so.
     if cluster.members.iter().all(|member| member.name != name) {
-        add_member(&session, &file).await?;
+        add_member(session, file).await?;
     }
-    let is_started = service::start(&args.options)?;
-    if is_started && !args.options.no_wait {
+    let is_started = service::start(options)?;
+    if is_started && !options.no_wait {
         let local = session.for_endpoint(file.peer()?.to_owned(), globals.timeout);
-        wait::until_ready(&session, &local, name, has_joined).await?;
+        wait::until_ready(session, &local, name, has_joined).await?;
     }
     match globals.output {
         Format::Json => output::json(&serde_json::json!({ "node": name, "started": is_started })),
@@ -197,6 +215,7 @@ async fn add_member(session: &Session, file: &NodeFile) -> Result<(), Failure> {
 /// for a moment on each earlier timeline, and a delayed one reaches the current timeline only after its delay.
 fn has_joined(cluster: &Cluster, member: &Member) -> bool {
     let primary = cluster.members.iter().find(|it| it.holder);
+    // `holder` marks the primary.
     let need_not_follow =
         member.holder || member.kind() == Some(MemberKind::Witness) || member.tags.contains_key("delay");
     let is_ready = match member.state() {

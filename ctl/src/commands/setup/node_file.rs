@@ -67,6 +67,12 @@ fn check_no_conflicting_member(cluster: &Cluster, name: &str, peer: &str) -> Res
     }
 }
 
+/// The agent writes `identity.json` when it becomes a member, and `removed` when it learns of its removal. `is_listed`
+/// tells whether the cluster has a member of this node's name.
+fn is_of_former_member(state_dir: &Path, is_listed: bool) -> bool {
+    state_dir.join("removed").exists() || (!is_listed && state_dir.join("identity.json").exists())
+}
+
 fn member_entry(name: &str, peer: &str, witness: bool) -> Table {
     toml! { name = name peer = peer witness = witness }
 }
@@ -193,7 +199,11 @@ impl NodeFile {
             .get("cluster.members")
             .and_then(Value::as_array)
             .is_none_or(|members| members.len() < 2);
-        Ok(is_alone && written.get("cluster.join_only").and_then(Value::as_bool) != Some(true))
+        let is_join_only = written
+            .get("cluster.join_only")
+            .and_then(Value::as_bool)
+            .unwrap_or(false);
+        Ok(is_alone && !is_join_only)
     }
 
     pub(super) fn unix_socket(&self) -> Option<PathBuf> {
@@ -239,13 +249,14 @@ impl NodeFile {
         let has_state = std::fs::read_dir(state_dir).is_ok_and(|mut it| it.next().is_some());
         // A node that has started as a first node but is not a member has its own cluster, even if the name is the
         // same.
-        if configured_cluster != cluster.name || (is_first_node && has_state && !is_listed) {
+        let has_own_cluster = is_first_node && has_state && !is_listed;
+        if configured_cluster != cluster.name || has_own_cluster {
             let message =
                 format!("this node is already set up for another cluster, named \"{configured_cluster}\"");
             return Err(setup_error(message, UNDO_HINT));
         }
         // The agent would keep its old identity, which the cluster never accepts again.
-        if state_dir.join("removed").exists() || (!is_listed && state_dir.join("identity.json").exists()) {
+        if is_of_former_member(state_dir, is_listed) {
             return Err(setup_error(
                 format!(
                     "state directory \"{}\" belongs to a node that is no longer a member",

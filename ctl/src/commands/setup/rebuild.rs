@@ -3,6 +3,10 @@
 //! The database is restored and recovered in `DATA_DIR.rebuild`. Writing `node.toml` commits the rebuild. Before that, a
 //! repeated command starts again and reuses the restored blocks; afterward, it only finishes the remaining steps. The
 //! archive keeps its owner until the new agent starts and takes it over.
+//!
+//! The *source* is the old cluster's archive. Its *cluster record* is a copy of that cluster's configuration, including
+//! the *shared keys*: those of `node.toml` that are the same on all nodes. A `Selection` holds the parts that the new
+//! cluster gets, and lists the others as `Omission`s.
 
 mod configuration;
 pub(super) mod selection;
@@ -85,12 +89,18 @@ impl RebuildArgs {
     /// Returns the options for the node's own file. The key is the source's, and also encrypts a clone's repository.
     fn own_options(&self, given: &NodeOptions) -> NodeOptions {
         let mut options = given.clone();
-        options
-            .repository_key_file
-            .take_if(|_| given.repository.is_none());
+        if given.repository.is_none() {
+            options.repository_key_file = None;
+        }
         options
     }
 
+    /// Whether the old nodes' addresses must be unreachable. The source of a clone may keep running.
+    fn probes_old_addresses(&self) -> bool {
+        self.mode() == Mode::Replace && !self.ignore_old_addresses
+    }
+
+    /// A clone replaces nothing, so it needs no confirmation.
     fn consent(&self) -> Consent {
         Consent {
             dry_run: self.dry_run,
@@ -150,7 +160,7 @@ pub(super) async fn run(
                 Box::pin(rebuild(format, args, location)).await?
             }
         };
-    // Only the repetition of a command gets here in a dry run.
+    // Only the repetition of a command gets here in a dry run. `pass` prints the remaining step and ends the command.
     if args.rebuild.dry_run {
         Preflight::of(file.required("cluster", "name")?)
             .change("finish", format!("the setup of node {}", file.name()?))
@@ -160,6 +170,7 @@ pub(super) async fn run(
     Ok((file, rebuilt))
 }
 
+/// Returns the stored result of the same command. Fails if the node was set up in any other way.
 fn earlier_result(args: &InitArgs, file: &NodeFile) -> Result<Rebuilt, Failure> {
     let (data_dir, work_dir) = directories(file)?;
     let json = limits::read(Path::new(file.required("node", "state_dir")?).join(RESULT_FILE)).ok();
@@ -179,26 +190,20 @@ fn earlier_result(args: &InitArgs, file: &NodeFile) -> Result<Rebuilt, Failure> 
     Ok(rebuilt)
 }
 
+/// Runs every check, asks for confirmation, restores and recovers the database, and commits the rebuild.
 async fn rebuild(format: Format, args: &InitArgs, location: &str) -> Result<(NodeFile, Rebuilt), Failure> {
-    let replaces = args.rebuild.mode() == Mode::Replace;
     let source = Source::open(args, location).await?;
     let (source_file, _removed_on_return) = write_source_file(args, &source)?;
     let planned = PlannedCopy::new(&args.rebuild.target, &source.opened, &source_file).await?;
     if let Some(timeline) = planned.default_timeline() {
         source.check_was_reserved(timeline)?;
     }
-    let probes_addresses = replaces && !args.rebuild.ignore_old_addresses;
-    if probes_addresses {
+    if args.rebuild.probes_old_addresses() {
         source.check_no_node_responds().await?;
     }
     let mut configuration = Configuration::new(args, &source, planned.major_version()).await?;
     let (data_dir, work_dir) = directories(&configuration.file)?;
-    if configuration.file.system_id().is_some() {
-        return Err(setup_error(
-            format!("directory \"{}\" already contains a database", data_dir.display()),
-            "Nothing was changed. It may be newer than the archive. Move it away, or choose another --data-dir.",
-        ));
-    }
+    require_no_database(&configuration.file, &data_dir)?;
     network::check_ports(&configuration.file, None).await?;
     planned.describe().iter().for_each(|line| eprintln!("{line}"));
     let tablespaces = planned.check(&work_dir)?;
@@ -206,13 +211,24 @@ async fn rebuild(format: Format, args: &InitArgs, location: &str) -> Result<(Nod
 
     let copy = planned.restore(&work_dir).await?;
     recover(args, &source, copy, &mut configuration).await?;
-    if probes_addresses {
+    // The restore takes long, and an old node may have come back meanwhile.
+    if args.rebuild.probes_old_addresses() {
         source.check_no_node_responds().await?;
     }
-    if replaces {
+    if args.rebuild.mode() == Mode::Replace {
         source.check_archive_is_unchanged().await?;
     }
     commit(args, &source, configuration)
+}
+
+fn require_no_database(file: &NodeFile, data_dir: &Path) -> Result<(), Failure> {
+    if file.system_id().is_none() {
+        return Ok(());
+    }
+    Err(setup_error(
+        format!("directory \"{}\" already contains a database", data_dir.display()),
+        "Nothing was changed. It may be newer than the archive. Move it away, or choose another --data-dir.",
+    ))
 }
 
 /// Writes a file that lists the source repository, for the server's `restore_command`.
@@ -356,6 +372,7 @@ fn apply_disabled(disabled: Disabled, file: &mut NodeFile, selection: &mut Selec
     }
 }
 
+/// Replaces `postgres.parameters` in the node's file, if the selection has `changed` them.
 fn update_node_parameters(file: &mut NodeFile, changed: Option<&serde_json::Value>) {
     if let Some(changed) = changed
         && let Ok(parameters) = toml::Value::try_from(changed)
@@ -364,7 +381,7 @@ fn update_node_parameters(file: &mut NodeFile, changed: Option<&serde_json::Valu
     }
 }
 
-/// Keeps all files, with `node.toml` as the last.
+/// Writes the state files, and makes all new files permanent. `node.toml` comes last, because it marks the node as set up.
 fn commit(
     args: &InitArgs,
     source: &Source,

@@ -1,4 +1,6 @@
-//! Gives a new node the shared keys of `node.toml`, and the files that they name.
+//! Gives a new node the *shared keys* of `node.toml`, which are the same on all nodes, and the files that they name.
+//!
+//! They come from the *cluster record*, the copy of a cluster's configuration that each data node's agent can send.
 
 use super::node_file::{NodeFile, hba_entry};
 use super::{NodeOptions, private_file, repositories, setup_error};
@@ -47,6 +49,7 @@ pub(super) async fn fetch_record(
         .iter()
         .filter(|member| member.kind() != Some(MemberKind::Witness))
         .collect();
+    // The primary (`holder`) sorts first.
     sources.sort_by_key(|member| !member.holder);
     let (mut has_old_agent, mut first_failure) = (false, None);
     for source in sources {
@@ -62,6 +65,7 @@ pub(super) async fn fetch_record(
         }
     }
     match first_failure {
+        // If one agent is too old, those that failed probably are too.
         Some(failure) if !has_old_agent => Err(failure),
         _ => Ok(None),
     }
@@ -74,28 +78,21 @@ pub(super) fn apply(
     shared: &SharedConfig,
     options: &NodeOptions,
 ) -> Result<Vec<NewFile>, Failure> {
+    // Without `--allow`, the cluster's entries replace a new node's default ones.
     if options.allow.is_empty() {
         file.remove("postgres.hba");
     }
     let mut files = Vec::new();
     for (key, entry) in shared {
-        if key == "cluster.name" || (file.is_witness() && entry.shared_by != SharedBy::AllNodes) {
+        let is_only_for_data_nodes = entry.shared_by != SharedBy::AllNodes;
+        if key == "cluster.name" || (file.is_witness() && is_only_for_data_nodes) {
             continue;
         }
         let mut value = Value::try_from(&entry.value)
             .map_err(|error| Failure::local(format!("invalid value for shared key \"{key}\": {error}")))?;
-        match (key.as_str(), &mut value) {
-            ("postgres.hba", Value::Array(lines)) => add_hba_entries(lines, &options.allow),
-            (repositories::KEY, Value::Array(entries)) => repositories::apply_options(entries, options)?,
-            ("address.primary", Value::Array(addresses)) if !addresses.is_empty() => {
-                file.set("address.interface", interface(file, addresses)?.into());
-            }
-            _ => {}
-        }
+        adapt_to_node(file, key, &mut value, options)?;
         for (path, content) in &entry.files {
-            let is_replaced_by_option =
-                key == repositories::KEY && !value.to_string().contains(path.as_str());
-            if !is_replaced_by_option {
+            if !is_replaced_by_option(key, &value, path) {
                 files.push(NamedFile {
                     key,
                     path: Path::new(path),
@@ -106,6 +103,30 @@ pub(super) fn apply(
         file.set(key, value);
     }
     install_files(&files)
+}
+
+/// Applies the node's `options` to the `value` of a shared key. For virtual IPs, sets this machine's interface in `file`.
+fn adapt_to_node(
+    file: &mut NodeFile,
+    key: &str,
+    value: &mut Value,
+    options: &NodeOptions,
+) -> Result<(), Failure> {
+    match (key, value) {
+        ("postgres.hba", Value::Array(lines)) => add_hba_entries(lines, &options.allow),
+        (repositories::KEY, Value::Array(entries)) => repositories::apply_options(entries, options)?,
+        ("address.primary", Value::Array(addresses)) if !addresses.is_empty() => {
+            let name = interface(file, addresses)?;
+            file.set("address.interface", name.into());
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Returns whether the repositories' `value` no longer names the file at `path`, as after `--repository-key-file`.
+fn is_replaced_by_option(key: &str, value: &Value, path: &str) -> bool {
+    key == repositories::KEY && !value.to_string().contains(path)
 }
 
 fn add_hba_entries(lines: &mut Vec<Value>, networks: &[String]) {
@@ -195,6 +216,7 @@ fn interface(file: &NodeFile, addresses: &[Value]) -> Result<String, Failure> {
 /// Returns the interface whose subnet contains `address`, which may be in CIDR notation.
 pub(super) fn interface_in_subnet(address: &str) -> Option<String> {
     let wanted: IpAddr = address.split('/').next()?.parse().ok()?;
+    // Converts an address to a number, if it has the same family as the wanted one.
     let bits = |address: Option<SockaddrStorage>| match wanted {
         IpAddr::V4(_) => Some(u128::from(address?.as_sockaddr_in()?.ip().to_bits())),
         IpAddr::V6(_) => Some(address?.as_sockaddr_in6()?.ip().to_bits()),

@@ -1,4 +1,9 @@
 //! The conditions under which `pgctl ddl migrate` stops, and the words of `--allow` that accept them.
+//!
+//! Two kinds of *records* say which files have run. The *history* is pgctl's table `pgctl.migrations`. A *version table*
+//! belongs to a migration tool such as Flyway. A `Series` is the directory's files with their states. Its `tool` is the
+//! one whose version table pgctl maintains, and its `name` is that table. A *danger* is a lint finding of the highest
+//! severity.
 
 use super::super::planning;
 use super::super::records::Records;
@@ -116,17 +121,7 @@ fn check_other_tables(args: &Args, series: &Series, records: &Records) -> Result
     if !series.is_new() || args.allow.contains(&OTHER_HISTORY) {
         return Ok(());
     }
-    let mut names: Vec<&String> = Vec::new();
-    for table in &records.reply.tables {
-        let is_used = !table.columns.is_empty() && table.rows.as_deref() != Some("[]");
-        if is_used {
-            names.push(&table.name);
-        }
-        // With --search-path, the tables in other schemas are those of other tenants.
-        if args.search_path.is_none() {
-            names.extend(&table.namesakes);
-        }
-    }
+    let names = version_tables_in_use(args, &records.reply);
     let Some(other) = names.into_iter().filter(|name| **name != series.name).min() else {
         return Ok(());
     };
@@ -138,6 +133,24 @@ fn check_other_tables(args: &Args, series: &Series, records: &Records) -> Result
     )
 }
 
+/// Returns the names of the version tables that may record applied files.
+fn version_tables_in_use<'a>(args: &Args, reply: &'a MigrationsReply) -> Vec<&'a String> {
+    let mut names = Vec::new();
+    for table in &reply.tables {
+        let exists = !table.columns.is_empty();
+        // `rows` is a JSON array, or `None` if they cannot be read.
+        let is_empty = table.rows.as_deref() == Some("[]");
+        if exists && !is_empty {
+            names.push(&table.name);
+        }
+        // `namesakes` have the same name in other schemas. With --search-path, they are those of other tenants.
+        if args.search_path.is_none() {
+            names.extend(&table.namesakes);
+        }
+    }
+    names
+}
+
 /// Returns the table of the directory's tool, if only the history records the files.
 pub fn unmaintained_table(
     args: &Args,
@@ -146,8 +159,10 @@ pub fn unmaintained_table(
     records: &Records,
 ) -> Option<ddl::migrate::VersionTable> {
     let table = super::directory::table_of(args, directory.tool, records)?;
-    (series.tool == Tool::None && table.rows.is_some() && !args.allow.contains(&OTHER_HISTORY))
-        .then_some(table)
+    let uses_only_history = series.tool == Tool::None;
+    let is_readable = table.rows.is_some();
+    let is_ignored = args.allow.contains(&OTHER_HISTORY);
+    (uses_only_history && is_readable && !is_ignored).then_some(table)
 }
 
 /// Fails if the files could change another schema than the one whose version table records them. `tables` has the
@@ -158,7 +173,9 @@ pub fn check_schema(
     records: &Records,
     tables: &BTreeSet<String>,
 ) -> Result<(), Failure> {
-    let (schema, default) = (ddl::migrate::split_name(&series.name).0, records.default_schema());
+    let (schema, _) = ddl::migrate::split_name(&series.name);
+    let default = records.default_schema();
+    // Drizzle's default table is in a schema of its own, whatever the search path.
     let has_shared_table = series.tool == Tool::Drizzle && args.table.is_none();
     if has_shared_table && records.other_schema(args.search_path.as_ref()).is_some() {
         let message = format!("table {} would record the files of every schema", series.name);
@@ -168,11 +185,13 @@ pub fn check_schema(
             "Give each schema its own version table with --table.",
         );
     }
-    let is_qualified = args
+    // Only a schema in --table can separate the version table from the files' objects. --search-path settles where
+    // those go.
+    let table_has_schema = args
         .table
         .as_ref()
         .is_some_and(|name| !ddl::migrate::split_name(name).0.is_empty());
-    if !is_qualified || schema == default || args.search_path.is_some() {
+    if !table_has_schema || schema == default || args.search_path.is_some() {
         return Ok(());
     }
     // A schema that has only the version table of files that have run here is not their target.
@@ -193,6 +212,7 @@ pub fn check_schema(
     )
 }
 
+/// Fails if a file is in one of the states of `PROBLEMS` that is not allowed.
 pub fn check_states(statuses: &[Status], is_allowed: impl Fn(State) -> bool) -> Result<(), Failure> {
     for (state, description, hint) in PROBLEMS {
         let affected = statuses.iter().filter(|status| status.state == state);
@@ -206,6 +226,7 @@ pub fn check_states(statuses: &[Status], is_allowed: impl Fn(State) -> bool) -> 
     Ok(())
 }
 
+/// Fails if creating the version table would add it to a publication.
 pub fn check_publication(args: &Args, series: &Series, reply: &MigrationsReply) -> Result<(), Failure> {
     if !series.lacks_table || !reply.publishes_all_tables || args.allow.contains(&PUBLISHED_TABLE) {
         return Ok(());

@@ -52,17 +52,21 @@ impl Origin {
         })
     }
 
-    /// Marks the tables that were created since as new. A large one may be in use under a new name.
+    /// Marks the tables that were created since as new, so that the planner assumes that no application uses them. A large
+    /// table does not count, because it may be an old one under a new name.
     fn mark_new_tables(&self, catalog: &mut Catalog) {
+        // `created_in` is the number of the planned file that creates a table.
+        const FIRST_FILE: u32 = 1;
         let mut new = Vec::from_iter(catalog.tables.keys().cloned());
         new.retain(|name| {
-            !self.tables.contains(&name.display_name()) && (self.is_empty || catalog.is_small(name))
+            let existed = self.tables.contains(&name.display_name());
+            !existed && (self.is_empty || catalog.is_small(name))
         });
         for name in new {
             catalog
                 .tables
                 .entry(name)
-                .and_modify(|table| table.created_in = 1);
+                .and_modify(|table| table.created_in = FIRST_FILE);
         }
     }
 }
@@ -96,6 +100,7 @@ impl Run<'_> {
         for (migration, steps) in migrations.iter().zip(planned) {
             let mut steps = steps.map_err(planning::report_errors)?;
             stored_statements::check_size(&steps)?;
+            // Lint findings are about disturbing other sessions, and an empty database has none to disturb.
             if self.started_empty() {
                 steps.iter_mut().for_each(|step| step.findings.clear());
             }
@@ -132,6 +137,7 @@ impl Run<'_> {
             }
             let mut planner = Planner::new(catalog);
             let plan = |(path, text): &(String, String)| {
+                // Plan the file even if the result is not used, because that applies it to the planner's catalog.
                 let planned = planner.plan(path, text, &options);
                 if prefers_single_step && let Some(step) = single_transaction(path, text, &options.lint) {
                     return Ok(vec![step]);
@@ -142,29 +148,35 @@ impl Run<'_> {
         })
     }
 
-    /// Returns the step that checks the records, and one for each of the leading files that fit into a batch.
+    /// Returns the step that checks which files have run, and one for each of the leading files that fit into a batch.
+    /// Returns no steps unless the database was empty.
     pub(super) fn batch_steps(&self, series: &Series, pending: &[&Migration]) -> Result<Vec<Step>, Failure> {
         let empty_origin = self.origin.as_ref().filter(|it| it.is_empty);
         let (Some(origin), Some(first)) = (empty_origin, pending.first()) else {
             return Ok(Vec::new());
         };
-        let pending = &pending[..pending.len().min(agent_core::cluster::ROLLOUT_STEPS_MAX - 1)];
+        // The check takes one step.
+        let max_files = agent_core::cluster::ROLLOUT_STEPS_MAX - 1;
+        let pending = &pending[..pending.len().min(max_files)];
         let (texts, options) = self.scripts(pending, origin.major_version);
-        let records = Vec::from_iter(pending.iter().map(|it| series.finish(it)));
-        let mut steps = vec![records::step(series.start(first, true).sql, Vec::new())];
+        let recording_statements = Vec::from_iter(pending.iter().map(|it| series.finish(it)));
+        let is_atomic = true;
+        let mut steps = vec![records::step(series.start(first, is_atomic).sql, Vec::new())];
         planning::with_large_stack(move || {
             let mut bytes = RESERVED_BYTES;
-            for ((path, text), record) in texts.iter().zip(records) {
+            for ((path, text), record) in texts.iter().zip(recording_statements) {
                 let Some(step) = single_transaction(path, text, &options) else {
                     break;
                 };
-                let mut own = vec![step];
-                append_record(&mut own, path, record);
-                bytes += stored_statements::size(&own[0]) + SETTINGS_BYTES;
-                if bytes > agent_core::cluster::ROLLOUT_BYTES_MAX && steps.len() > 1 {
+                let mut file_steps = vec![step];
+                append_record(&mut file_steps, path, record);
+                bytes += stored_statements::size(&file_steps[0]) + SETTINGS_BYTES;
+                // The first file is included whatever its size.
+                let has_file = steps.len() > 1;
+                if has_file && bytes > agent_core::cluster::ROLLOUT_BYTES_MAX {
                     break;
                 }
-                steps.extend(own);
+                steps.extend(file_steps);
             }
             steps
         })

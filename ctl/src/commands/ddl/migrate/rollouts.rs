@@ -1,4 +1,11 @@
 //! Runs the rollouts of `pgctl ddl migrate`, and deals with those of concurrent and interrupted invocations.
+//!
+//! A *rollout* is a schema change that the agents execute in resumable steps. Only one can be unfinished at a time, and a
+//! failed one stays unfinished until it is resumed or aborted. It has one migration file, or several in a *batch*.
+//!
+//! The *records* say which files have run: pgctl's table `pgctl.migrations` (the *history*), and the version table of a
+//! migration tool such as Flyway. A `Series` is the directory's files with their states. The first step of every
+//! rollout fails if the records have changed since the rollout was planned.
 
 use super::super::agents::{self, call_rollout};
 use super::super::apply::{self, POLL_INTERVAL};
@@ -51,7 +58,8 @@ pub fn is_refusal(failure: &Failure, expected_id: &str) -> bool {
     matches!(failure, Failure::Refused { id, .. } if id == expected_id)
 }
 
-/// Returns whether a rollout failed in its own check of the records.
+/// Returns whether a rollout failed in its own check of the records. That check is SQL, so only its error text
+/// identifies it.
 fn reports_concurrent_change(failure: &Failure) -> bool {
     match failure {
         Failure::Refused { id, message, .. } => {
@@ -67,9 +75,11 @@ fn changed() -> Failure {
 
 /// Returns whether no statement of the file has taken effect. An abort removes an unfinished index.
 fn has_no_effect(rollout: &RolloutState) -> bool {
+    // In a batch, each file is one transaction, so the failed one was rolled back.
     if rollout.name.starts_with(BATCH_PREFIX) {
         return true;
     }
+    // The first step only checks the records.
     let mut file_steps = rollout.steps.iter().skip(1);
     file_steps.all(|step| match StepProgress::from_name(&step.state) {
         Some(StepProgress::Waiting) => true,
@@ -119,7 +129,8 @@ impl Run<'_> {
         })
     }
 
-    /// Returns the records once no rollout is unfinished.
+    /// Returns the records once no rollout is unfinished. Waits for a running rollout, and aborts or resumes a failed
+    /// one. Also updates `self.directory`, because the records can decide which tool the files belong to.
     pub(super) async fn settled_records(&mut self) -> Result<(Records, Series), Failure> {
         let mut notice = WaitNotice::default();
         loop {
@@ -223,7 +234,7 @@ impl Run<'_> {
             .await
     }
 
-    /// Runs steps that were planned from `records`.
+    /// Runs steps that were planned from `records`. Fails with `CHANGED_ID` if another client got there first.
     pub(super) async fn execute(
         &self,
         records: &Records,
@@ -231,14 +242,11 @@ impl Run<'_> {
         name: &str,
         mut steps: Vec<Step>,
     ) -> Result<(), Failure> {
-        let (args, tool) = (self.args, self.directory.tool);
-        if let Some(table) = super::checks::unmaintained_table(args, &self.directory, series, records) {
-            steps[0].sql.push(table.guard_sql()?);
+        let args = self.args;
+        self.guard_against_tool(records, series, &mut steps)?;
+        if let Some(search_path) = &args.search_path {
+            search_path.apply(&mut steps);
         }
-        if let Some(table) = directory::table_of(args, tool, records) {
-            records::take_lock_of(tool, &args.database, &table.name, &mut steps);
-        }
-        args.search_path.iter().for_each(|path| path.apply(&mut steps));
         self.ensure_unchanged(records, ReadMode::Prepare).await?;
         let id = match apply::submit(&self.session, name, &args.database, &steps, &args.limits).await {
             Ok((id, _)) => id,
@@ -252,6 +260,24 @@ impl Run<'_> {
             return Err(changed());
         }
         result
+    }
+
+    /// Protects `steps` from a concurrent run of the migration tool. They hold its lock, and first check that its version
+    /// table is unchanged if pgctl does not maintain that table.
+    fn guard_against_tool(
+        &self,
+        records: &Records,
+        series: &Series,
+        steps: &mut [Step],
+    ) -> Result<(), Failure> {
+        let (args, tool) = (self.args, self.directory.tool);
+        if let Some(table) = super::checks::unmaintained_table(args, &self.directory, series, records) {
+            steps[0].sql.push(table.guard_sql()?);
+        }
+        if let Some(table) = directory::table_of(args, tool, records) {
+            records::take_lock_of(tool, &args.database, &table.name, steps);
+        }
+        Ok(())
     }
 
     async fn have_records_changed(&self, before: &Records) -> Result<bool, Failure> {

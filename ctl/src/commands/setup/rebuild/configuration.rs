@@ -1,4 +1,8 @@
 //! Builds the `node.toml`, the secret and the other files of a rebuilt cluster's first node.
+//!
+//! The new cluster either replaces a lost one, or is an independent clone (`Mode`). The `Source` is the old cluster's
+//! archive, and its *record* is the copy of that cluster's configuration in the repository. The `Selection` holds the
+//! parts of the record that the new cluster gets. Its `omit` lists a part as not restored.
 
 mod recorded_repositories;
 
@@ -11,6 +15,7 @@ use crate::failure::Failure;
 use crate::new_file::NewFile;
 use crate::repositories::repository_failure;
 use pg_formats::TimelineId;
+use recorded_repositories::RestoreExtent;
 use repository::{Repository, RepositoryConfig};
 use std::path::{Path, PathBuf};
 
@@ -34,15 +39,7 @@ impl Configuration {
             Mode::Replace => source_name.to_owned(),
             Mode::Clone => format!("{source_name}-clone"),
         });
-        let mut file = NodeFile::new(
-            &args.options.config,
-            &options,
-            &name,
-            machine::address(&options, None)?,
-            None,
-        )?;
-        // Without the restored data, the agent must wait instead of running `initdb`.
-        file.set("cluster.awaits_data", true.into());
+        let mut file = new_node_file(args, &options, &name)?;
         let mut selection = select_from_record(source, mode, &file)?;
         args.rebuild.apply_overrides(&mut selection)?;
         let new_files = shared::apply(&mut file, &selection.config, &options)?;
@@ -56,9 +53,8 @@ impl Configuration {
         configuration.add_secret(source, mode)?;
         match mode {
             Mode::Replace => {
-                configuration
-                    .add_repositories(source, args.rebuild.target.is_end())
-                    .await?
+                let extent = RestoreExtent::of(&args.rebuild.target);
+                configuration.add_repositories(source, extent).await?;
             }
             Mode::Clone => configuration.check_repository_is_separate(source).await?,
         }
@@ -73,7 +69,8 @@ impl Configuration {
         Ok(configuration)
     }
 
-    /// The repository check would initialize the empty location of a clone's repository.
+    /// Turns off the repository check if it would initialize the empty location of a clone's repository, which a dry run
+    /// must not do.
     async fn skip_check_if_uninitialized(&mut self) -> Result<(), Failure> {
         for config in self.file.repositories()? {
             let exists = Repository::is_initialized(&config)
@@ -97,7 +94,9 @@ impl Configuration {
         }
     }
 
+    /// Has the agent check the file and open its repositories. Also requests a first backup if there is a repository.
     fn check(&mut self, source: &Source) -> Result<(), Failure> {
+        // Writing a draft runs the agent's configuration check. The draft itself is not needed.
         self.file.write_draft()?;
         self.selection.initial.needs_backup = !self.file.repositories()?.is_empty();
         let expected = Expected {
@@ -108,7 +107,7 @@ impl Configuration {
         repositories::check(&self.file, &self.options, &expected)
     }
 
-    /// Restores the cluster secret only together with all revocations, and never in a clone.
+    /// Writes the cluster secret unless its file exists: the source's secret if it may be reused, or else a new one.
     fn add_secret(&mut self, source: &Source, mode: Mode) -> Result<(), Failure> {
         let path = node_file::secret_file(self.file.path());
         let stored = source
@@ -124,8 +123,7 @@ impl Configuration {
                 "Move it away, so that the clone gets its own.",
             ));
         }
-        let is_trusted = source.latest.is_authenticated && !source.latest.newer_is_damaged;
-        let restored = stored.filter(|_| is_trusted && mode == Mode::Replace);
+        let restored = stored.filter(|_| may_reuse_secret(source, mode));
         let effect =
             "issue new credentials, and give clients that verify the server the CA from \"pgctl dsn\"";
         match (existing, restored) {
@@ -173,6 +171,21 @@ impl Configuration {
         }
         Ok(())
     }
+}
+
+/// The old secret makes old credentials valid again, so it is reused only together with all their revocations, and never
+/// in a clone. Only an authentic and current record is known to have them all.
+fn may_reuse_secret(source: &Source, mode: Mode) -> bool {
+    let has_all_revocations = source.latest.is_authenticated && !source.latest.newer_is_damaged;
+    has_all_revocations && mode == Mode::Replace
+}
+
+fn new_node_file(args: &InitArgs, options: &NodeOptions, cluster_name: &str) -> Result<NodeFile, Failure> {
+    let address = machine::address(options, None)?;
+    let mut file = NodeFile::new(&args.options.config, options, cluster_name, address, None)?;
+    // Without the restored data, the agent must wait instead of running `initdb`.
+    file.set("cluster.awaits_data", true.into());
+    Ok(file)
 }
 
 fn select_from_record(source: &Source, mode: Mode, file: &NodeFile) -> Result<Selection, Failure> {

@@ -91,6 +91,7 @@ impl Selection {
                 continue;
             }
             let mut shared = shared.clone();
+            // The contents of a forged file must not be installed.
             if !is_authenticated {
                 shared.files.values_mut().for_each(|file| *file = None);
             }
@@ -148,8 +149,9 @@ impl Selection {
         Ok(())
     }
 
-    /// Makes cluster settings of `settings`, and lists how to return to the `original` values. Returns the changed
-    /// `postgres.parameters` of `node.toml`.
+    /// Turns off activities of a copy, such as its scheduled jobs, by making cluster settings of `settings`. Lists the
+    /// commands that bring back the `original` values. Returns `postgres.parameters` of `node.toml` if the caller must
+    /// store them again.
     pub fn turn_off(
         &mut self,
         settings: &[CopySetting],
@@ -175,7 +177,10 @@ impl Selection {
         let of_node = &mut self.config.get_mut(PARAMETERS)?.value;
         let is_turned_off = |name: &str| settings.iter().any(|it| name.eq_ignore_ascii_case(it.name));
         of_node.as_object_mut()?.retain(|name, _| !is_turned_off(name));
-        Some(&*of_node).filter(|_| !settings.is_empty())
+        if settings.is_empty() {
+            return None;
+        }
+        Some(&*of_node)
     }
 
     /// Removes the remaining TLS parameters if the certificate or its key is missing, so that the agent supplies both.
@@ -237,11 +242,17 @@ impl Selection {
             .files
             .iter()
             .find(|(path, file)| file.is_none() && !(machine.has_file)(path));
+        // An unencrypted repository stores a placeholder instead of each secret.
         let lacks_secret = has_placeholder(&shared.value.to_string());
+        // The parts of PostgreSQL's own configuration that remain after `filter_server_value` are safe in every mode.
+        if is_server_key(key) && !lacks_secret {
+            return None;
+        }
+        if self.mode == Mode::Clone {
+            return Some(CLONE.to_owned());
+        }
         // The first matching rule decides.
         let reason = match key {
-            _ if is_server_key(key) && !lacks_secret => return None,
-            _ if self.mode == Mode::Clone => CLONE,
             "fencing.devices" => OLD_MACHINES,
             _ if lacks_secret => NO_SECRETS,
             "address.primary" if addresses.all(machine.is_in_subnet) => return None,
@@ -305,6 +316,8 @@ impl Selection {
         }
     }
 
+    /// Returns why a PostgreSQL parameter must not be restored. Sets `lacks_certificate` if the reason is a missing server
+    /// certificate or key.
     fn parameter_objection(
         &mut self,
         name: &str,
@@ -353,9 +366,10 @@ impl Selection {
         let mut all = recorded_tags(record);
         if let Some(own) = all.get_mut(node_name) {
             for tag in STANDBY_TAGS {
-                let is_priority =
+                // Only priority 0 keeps a node from being the primary.
+                let is_harmless =
                     tag == "failover_priority" && own.get(tag).is_some_and(|value| value != "0");
-                if !is_priority && let Some(value) = own.remove(tag) {
+                if !is_harmless && let Some(value) = own.remove(tag) {
                     self.omit(
                         format!("tag {tag}={value} of node \"{node_name}\""),
                         "this node becomes the primary",

@@ -1,4 +1,9 @@
 //! Finds the cluster to rebuild in a repository, and checks that it is no longer running.
+//!
+//! An *incarnation* is the archive of one cluster name and system identifier. A major upgrade begins a new one, whose
+//! *predecessors* are those of the earlier versions. Its *cluster record* is the copy of the cluster's configuration and
+//! members that the agents store there. The record also has the highest timeline that the cluster has *reserved* for a
+//! promotion.
 
 use super::super::{InitArgs, repositories, setup_error};
 use crate::failure::Failure;
@@ -63,6 +68,7 @@ impl Source {
     async fn read(opened: OpenedRepository, entry: Value) -> Result<Source, repository::Error> {
         let (repository, incarnation) = (&opened.repository, &opened.incarnation_key);
         let mut latest = latest_record(repository, incarnation).await?;
+        // Merge the records of the incarnations that have succeeded this one.
         for other in repository.all_incarnations().await? {
             if let Some(record) = &mut latest.record
                 && predecessors(repository, &other).await?.contains(incarnation)
@@ -140,9 +146,9 @@ impl Source {
         let owner = repository::owner(repository, incarnation)
             .await
             .map_err(repository_failure)?;
-        if archived.written_ms.keys().max().copied() != self.last_segment
-            || owner.map(|(_, owner)| owner.cluster_id) != self.owner
-        {
+        let has_new_wal = archived.written_ms.keys().max().copied() != self.last_segment;
+        let has_new_owner = owner.map(|(_, owner)| owner.cluster_id) != self.owner;
+        if has_new_wal || has_new_owner {
             return Err(still_running(
                 "it has written to the repository during the restore",
                 "",
@@ -197,11 +203,13 @@ async fn choose_incarnation(repository: &Repository, args: &InitArgs) -> Result<
     let all = repository.all_incarnations().await.map_err(repository_failure)?;
     let mut candidates = matching_options(&all, args);
     let target_us = args.rebuild.target.time()?;
+    // An incarnation that was created after the target cannot contain it.
     if candidates.len() > 1
         && let Some(target_us) = target_us
     {
         candidates.retain(|it| creation_second(it) <= Some(target_us / 1_000_000));
     }
+    // Of each chain of major upgrades, keep only the newest version.
     for candidate in candidates.clone() {
         let replaced = predecessors(repository, &candidate)
             .await
@@ -211,6 +219,7 @@ async fn choose_incarnation(repository: &Repository, args: &InitArgs) -> Result<
     let [only] = candidates.as_slice() else {
         return Err(no_unique_match(candidates.len(), &all));
     };
+    // Go back to an earlier version if that one served the clients at the target time.
     if args.rebuild.incarnation.is_none()
         && let Some(target_us) = target_us
     {

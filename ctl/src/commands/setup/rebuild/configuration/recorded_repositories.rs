@@ -6,6 +6,7 @@
 
 use super::super::source::{Source, UNNAMED};
 use super::Configuration;
+use crate::commands::restore::recovered_copy::TargetArgs;
 use crate::commands::setup::repositories::{self, KEY_FIELDS, LOCATION_FIELDS};
 use crate::commands::setup::{absolute, private_file, shared};
 use crate::failure::Failure;
@@ -16,58 +17,92 @@ use redact::has_placeholder;
 use repository::{Repository, RepositoryConfig};
 use toml::Value;
 
+/// How much of the archive the restore replays.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RestoreExtent {
+    /// The operator expects every commit, so no other repository may have newer WAL.
+    EndOfArchive,
+    Target,
+}
+
+impl RestoreExtent {
+    pub(super) fn of(target: &TargetArgs) -> RestoreExtent {
+        match target.is_end() {
+            true => RestoreExtent::EndOfArchive,
+            false => RestoreExtent::Target,
+        }
+    }
+}
+
 impl Configuration {
     /// Configures the source repository under its former name, and the cluster's other repositories if they can be
-    /// opened. An unusable one would stop all archiving. `to_the_end` is set if the restore has no recovery target.
+    /// opened. An unusable one would stop all archiving.
     pub(super) async fn add_repositories(
         &mut self,
         source: &Source,
-        to_the_end: bool,
+        extent: RestoreExtent,
     ) -> Result<(), Failure> {
         let record = source.record().cloned().unwrap_or_default();
         let mut others = recorded_entries(&record);
-        // A source that the cluster did not know is a copy, which takes the place of the first repository.
-        let position = others
-            .iter()
-            .position(|entry| recorded_id(&record, entry) == Some(source.opened.repository.id()));
-        let source_is_copy = position.is_none();
-        let former = (!others.is_empty()).then(|| others.remove(position.unwrap_or(0)));
-        if former.is_none() && source.entry.get("retention").is_none() {
-            self.selection.omit(
-                "the repository's name and retention",
-                "they are not stored; no backup expires",
-            );
-        }
-        // The original of such a copy may still exist, and have more WAL.
-        if source_is_copy
-            && let Some(former) = &former
-            && let Some(original) = open_directory(former, source).await
-        {
-            self.compare(source, &original, to_the_end).await?;
-        }
+        let former = self
+            .take_former_entry(source, &record, &mut others, extent)
+            .await?;
         let own = self.source_entry(source, former)?;
         self.record_repository(&own, &source.opened.repository);
+
         let mut usable = vec![own];
         for entry in others {
             match self.open_other(source, &record, &entry).await {
                 Ok(repository) => {
-                    self.compare(source, &repository, to_the_end).await?;
+                    self.check_and_merge(source, &repository, extent).await?;
                     self.record_repository(&entry, &repository);
                     usable.push(entry);
                 }
                 Err(failure) => {
-                    self.omit_unusable(source, &entry, failure.message(), to_the_end)
+                    self.omit_unusable(source, &entry, failure.message(), extent)
                         .await?
                 }
             }
         }
         self.file.set(repositories::KEY, usable.into());
+
+        // The new agent takes the archive over from these clusters.
         let former_ids = source
             .owner
             .iter()
             .chain(source.record().map(|record| &record.cluster_id));
         self.selection.initial.former_cluster_ids = former_ids.cloned().collect();
         Ok(())
+    }
+
+    /// Removes and returns the one of `entries` whose place the source takes. Returns `None` if there are no entries.
+    async fn take_former_entry(
+        &mut self,
+        source: &Source,
+        record: &ClusterRecord,
+        entries: &mut Vec<Value>,
+        extent: RestoreExtent,
+    ) -> Result<Option<Value>, Failure> {
+        if entries.is_empty() {
+            if source.entry.get("retention").is_none() {
+                self.selection.omit(
+                    "the repository's name and retention",
+                    "they are not stored; no backup expires",
+                );
+            }
+            return Ok(None);
+        }
+        let is_source = |entry: &Value| recorded_id(record, entry) == Some(source.opened.repository.id());
+        if let Some(position) = entries.iter().position(is_source) {
+            return Ok(Some(entries.remove(position)));
+        }
+        // A source that the cluster did not know is a copy, which takes the place of the first repository. The original
+        // may still exist, and have more WAL.
+        let former = entries.remove(0);
+        if let Some(original) = open_directory(&former, source).await {
+            self.check_and_merge(source, &original, extent).await?;
+        }
+        Ok(Some(former))
     }
 
     /// Lists the repository of `entry` as not restored. If it is a readable directory, it is still checked for newer
@@ -77,10 +112,10 @@ impl Configuration {
         source: &Source,
         entry: &Value,
         mut reason: String,
-        to_the_end: bool,
+        extent: RestoreExtent,
     ) -> Result<(), Failure> {
         match open_directory(entry, source).await {
-            Some(repository) => self.compare(source, &repository, to_the_end).await?,
+            Some(repository) => self.check_and_merge(source, &repository, extent).await?,
             None => reason += "; it was not checked for newer WAL",
         }
         self.selection
@@ -88,12 +123,13 @@ impl Configuration {
         Ok(())
     }
 
-    /// Fails if a restore `to_the_end` would miss WAL that `other` has, and takes over its revocations.
-    async fn compare(
+    /// Fails if a restore to the end of the archive would miss WAL that `other` has. Otherwise merges its highest timeline
+    /// and its revoked credentials into the configuration, and notes if only it has the latest settings.
+    async fn check_and_merge(
         &mut self,
         source: &Source,
         other: &Repository,
-        to_the_end: bool,
+        extent: RestoreExtent,
     ) -> Result<(), Failure> {
         let (incarnation, name) = (&source.opened.incarnation_key, other.name());
         let read = tokio::try_join!(
@@ -111,7 +147,7 @@ impl Configuration {
             }
         };
         let last_segment = archived.written_ms.keys().max().copied();
-        if to_the_end && last_segment > source.last_segment {
+        if extent == RestoreExtent::EndOfArchive && last_segment > source.last_segment {
             return Err(Failure::Refused {
                 id: "repository-ahead".to_owned(),
                 message: format!("the cluster's repository \"{name}\" has newer WAL than the specified one"),
@@ -126,10 +162,11 @@ impl Configuration {
             .state
             .credentials
             .merge(&record.state.credentials);
-        if source
-            .record()
-            .is_some_and(|own| own.sequence < record.sequence && own.state.settings != record.state.settings)
-        {
+        // `sequence` numbers the versions of the cluster record.
+        let is_outdated = |own: &ClusterRecord| {
+            own.sequence < record.sequence && own.state.settings != record.state.settings
+        };
+        if source.record().is_some_and(is_outdated) {
             self.selection.omit(
                 "the latest changes of the settings",
                 format!("only repository \"{name}\" has them"),
@@ -145,6 +182,7 @@ impl Configuration {
         record: &ClusterRecord,
         entry: &Value,
     ) -> Result<Repository, Failure> {
+        // Only an encrypted record is authentic. In any other, placeholders also stand for the secrets.
         let is_usable = source.latest.is_authenticated && !has_placeholder(&entry.to_string());
         let mut only_entry = match record.config.get(repositories::KEY) {
             Some(stored) if is_usable => stored.clone(),
@@ -156,6 +194,7 @@ impl Configuration {
         };
         only_entry.value = serde_json::json!([entry]);
         let shared_keys = SharedConfig::from([(repositories::KEY.to_owned(), only_entry)]);
+        // Applying the entry to a copy of the node's file writes the files that it names, and parses it.
         let mut trial = self.file.clone();
         let new_files = shared::apply(&mut trial, &shared_keys, &self.options)?;
         let config = trial
