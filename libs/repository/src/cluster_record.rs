@@ -67,13 +67,14 @@ pub async fn latest_record(
             Err(error) if error.is_unencrypted() => {}
             Err(error) => return Err(error),
         }
+        // This record is unusable, so try the previous one.
         latest.newer_is_damaged = true;
     }
     Ok(latest)
 }
 
 /// Makes `record` the current one, unless the repository has the same or a later record of that cluster. In an encrypted
-/// repository, `writer` must have a data key that retention never deletes, as that for WAL.
+/// repository, `writer` must encrypt with a key that retention never deletes, such as the data key for WAL.
 ///
 /// # Errors
 /// Fails if the repository cannot be read or rejects the write.
@@ -82,7 +83,7 @@ pub async fn store_record(
     incarnation: &IncarnationKey,
     record: &ClusterRecord,
 ) -> Result<RecordId, Error> {
-    // An unmounted directory would look like a repository without records.
+    // This also fails if the volume is not mounted, which would otherwise look like a repository without records.
     writer.ensure_data_key(incarnation).await?;
     loop {
         let latest = latest_record(writer, incarnation).await?;
@@ -130,8 +131,8 @@ async fn record_id(
     })
 }
 
-/// Copies the current record. If only one of the repositories is encrypted, secrets and programs are left out: a copy
-/// must neither disclose the former nor vouch for the latter.
+/// Copies the current record. If only one of the repositories is encrypted, the copy omits secrets, which it must not
+/// disclose, and the programs to run, which encryption would make look authenticated.
 pub(crate) async fn copy_record(
     from: &Repository,
     to: &Repository,

@@ -6,6 +6,9 @@
 //!
 //! Credentials that cannot delete *cancel* a mark instead, by overwriting it with one whose header has the name
 //! `CANCELED`.
+//!
+//! Marks are stored per incarnation (the backups and WAL of one cluster name and system identifier). A missing object
+//! has no size or time to name a mark after, so its whole backup is marked as having failed verification instead.
 
 use crate::backup::verdict::Mark;
 use crate::error::Error;
@@ -28,7 +31,7 @@ pub(crate) enum Damage {
     Total,
     /// The WAL segment is stored as written, but recovery cannot pass this position.
     InvalidFrom(Lsn),
-    /// One reader could not read the object. That only puts it into every sample.
+    /// One reader could not read the object. It does not count as damaged, but every verification reads it again.
     Unreadable,
 }
 
@@ -106,6 +109,7 @@ async fn read_mark(
     };
     let damage = Damage::of_mark(name);
     let stored = repository.store.head(&format!("{incarnation}{relative}")).await?;
+    // An object that was replaced has another size or time, so its mark would have another name.
     let unchanged = stored.filter(|it| mark_of(incarnation, it, damage).as_ref() == Some(&key));
     let mut object = unchanged.map(|it| it.key);
     if object.is_some() && repository.is_canceled(&key).await {
@@ -134,14 +138,15 @@ pub(crate) async fn remove_marks(
     intact: &BTreeSet<String>,
 ) -> Result<(), Error> {
     for mark in marks(repository, incarnation).await? {
-        if mark
+        let is_still_damaged = mark
             .object
             .as_ref()
-            .is_some_and(|object| !intact.contains(object))
-        {
+            .is_some_and(|object| !intact.contains(object));
+        if is_still_damaged {
             continue;
         }
         match repository.delete(&mark.key).await {
+            // A mark that no longer counts is harmless. Any other must be canceled.
             Err(Error::DeleteDenied { .. }) if mark.object.is_none() => {}
             Err(Error::DeleteDenied { .. }) => {
                 let content = repository.mark_content(CANCELED).await?;
@@ -173,6 +178,7 @@ impl Repository {
                     tracing::debug!(key, %error, "could not record that the backup is incomplete");
                 }
             }
+            // The store cannot return this object, although it works otherwise.
             _ if self.fails_alone(key, error).await => self.try_mark_damaged(key).await,
             _ => {}
         }
@@ -186,7 +192,8 @@ impl Repository {
         }
     }
 
-    /// Marks the backup that lacks the object `key`. A deletion begins with the metadata, and a writer ends with it.
+    /// Marks the backup that lacks the object `key`, if the backup has metadata. Without that, the object may be
+    /// missing legitimately: a writer stores the metadata last, and a deletion removes it first.
     async fn mark_incomplete_backup(&self, key: &str) -> Result<(), Error> {
         let Some(incarnation) = IncarnationKey::from_object_key(key) else {
             return Ok(());
@@ -217,17 +224,23 @@ impl Repository {
     /// Marks an object if a second read also finds damage, so that it did not arise in transit. A reader may lack the
     /// permission to write.
     pub(crate) async fn confirm_damage(&self, key: &str) {
-        let confirm = async {
-            if let Some(object) = self.store.head(key).await?
-                && matches!(self.read_once(key).await, Err(Error::Damaged { key: damaged, .. }) if damaged == key)
-            {
-                self.mark_damaged(&object, Damage::Total).await?;
-            }
-            Ok::<(), Error>(())
-        };
-        if let Err(error) = confirm.await {
+        if let Err(error) = self.mark_if_still_damaged(key).await {
             tracing::debug!(key, %error, "could not record that the object is damaged");
         }
+    }
+
+    async fn mark_if_still_damaged(&self, key: &str) -> Result<(), Error> {
+        // Get the size and time before the read, so that the mark cannot apply to a replacement that is stored
+        // meanwhile.
+        let Some(object) = self.store.head(key).await? else {
+            return Ok(());
+        };
+        let is_damaged =
+            matches!(self.read_once(key).await, Err(Error::Damaged { key: damaged, .. }) if damaged == key);
+        if is_damaged {
+            self.mark_damaged(&object, Damage::Total).await?;
+        }
+        Ok(())
     }
 
     /// Creates the mark for `object`, or renews a canceled one.

@@ -75,7 +75,8 @@ pub struct BackupMetadata {
     /// How much of the primary's WAL a standby had not replayed when the backup began, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub behind_bytes: Option<u64>,
-    /// The later objections, which are separate objects in the repository. Use [`crate::unreliable`] for the verdict.
+    /// The reasons to distrust the backup that arose after it was finished, such as a failed verification. They are
+    /// separate objects in the repository. [`crate::unreliable`] also considers the backups that this one depends on.
     #[serde(skip)]
     pub marks: BTreeSet<Mark>,
     /// Set if the parts have block indexes. Absent in backups by pgctl 0.2.0 and earlier, and in the incremental
@@ -169,17 +170,24 @@ pub async fn usable_backups(
     }
 }
 
-/// Lists the backups for a run that deletes some, and the IDs of those whose metadata is damaged. With `confirms`, it
-/// does not rely on the cache.
+/// How a listing establishes that cached metadata is still current.
+#[derive(Clone, Copy)]
+pub(crate) enum MetadataCheck {
+    /// Asks the store about each backup.
+    AskStore,
+    /// Trusts an answer from within `RECHECK_INTERVAL`.
+    MayUseCache,
+}
+
+/// Lists the backups for a run that deletes some, and the IDs of those whose metadata is damaged.
 pub(crate) async fn backups_to_delete_from(
     repository: &Repository,
     incarnation: &IncarnationKey,
-    confirms: bool,
+    check: MetadataCheck,
 ) -> Result<(Vec<BackupMetadata>, BTreeSet<String>), Error> {
-    let max_age = if confirms {
-        Duration::ZERO
-    } else {
-        RECHECK_INTERVAL
+    let max_age = match check {
+        MetadataCheck::AskStore => Duration::ZERO,
+        MetadataCheck::MayUseCache => RECHECK_INTERVAL,
     };
     let (found, errors) = list_backups(repository, incarnation, max_age).await?;
     let mut damaged = BTreeSet::new();
@@ -209,30 +217,32 @@ fn uncache_unlisted(repository: &Repository, incarnation: &IncarnationKey, ids: 
     cache.retain(|key| listed_keys.contains(key) || !key.starts_with(&directory));
 }
 
+/// Returns the readable metadata without its part lists, oldest first, and the errors of the damaged metadata. In a
+/// bucket, cached metadata is trusted for `max_age`. A directory is always asked.
 async fn list_backups(
     repository: &Repository,
     incarnation: &IncarnationKey,
     max_age: Duration,
 ) -> Result<(Vec<BackupMetadata>, Vec<Error>), Error> {
     let (mut found, mut damaged): (Vec<BackupMetadata>, Vec<Error>) = Default::default();
-    // A deletion has a marker from before the metadata is deleted until after the directory is.
-    let (being_deleted, max_age) = match repository.store.is_remote() {
-        true => (repository.list(&incarnation.deletion_markers()).await?, max_age),
-        false => (Vec::new(), Duration::ZERO),
+    // The cache must not hide a deletion. That has a marker from before the metadata is deleted until after the
+    // directory is.
+    let may_use_cache = repository.store.is_remote();
+    let deletion_markers = match may_use_cache {
+        true => repository.list(&incarnation.deletion_markers()).await?,
+        false => Vec::new(),
     };
     // List directories, because listing objects would include every part.
     let ids = repository.store.list_dirs(&incarnation.backups()).await?;
     uncache_unlisted(repository, incarnation, &ids);
     let read = |id: String| {
-        let is_being_deleted = being_deleted
-            .iter()
-            .any(|it| it.key == incarnation.deletion_marker(&id));
-        read_outline(
-            repository,
-            incarnation,
-            id,
-            if is_being_deleted { Duration::ZERO } else { max_age },
-        )
+        let marker = incarnation.deletion_marker(&id);
+        let is_being_deleted = deletion_markers.iter().any(|it| it.key == marker);
+        let max_age = match may_use_cache && !is_being_deleted {
+            true => max_age,
+            false => Duration::ZERO,
+        };
+        read_outline(repository, incarnation, id, max_age)
     };
     let mut entries = futures::stream::iter(ids)
         .map(read)
@@ -322,6 +332,7 @@ impl BackupMetadata {
             .indexed()
             .iter()
             .map(|it| incarnation.index(&self.id, it as usize));
+        // Without any parts, `objects` returns only the file list and the manifest.
         let others = self.objects(incarnation, &[]).into_iter().map(|(key, _)| key);
         parts.chain(indexes).chain(others).collect()
     }
@@ -363,7 +374,8 @@ impl BackupMetadata {
     fn required_wal_along(&self, inventory: &Inventory, timeline: TimelineId) -> Vec<SegmentRange> {
         // `stop` is exclusive, so the last segment is the one that contains the byte before it.
         let last_segment = inventory.segment_number(Lsn(self.stop.0.saturating_sub(1)));
-        // These are the segments that a recovery from `start` reads on each timeline. Cut them off after `last`.
+        // These are the segments that a recovery from `start` reads on each timeline. Cut them off after
+        // `last_segment`.
         let spans = inventory
             .recovery_ranges(self.start_timeline(inventory), self.start, timeline)
             .unwrap_or_default();

@@ -11,7 +11,7 @@ use crate::repository::Repository;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinError, JoinSet};
 
 /// The maximum number of concurrent uploads for each worker. An upload to a bucket takes several round trips, during
@@ -113,6 +113,7 @@ pub(crate) struct Uploads {
     /// The parts that are durable in every repository, by number.
     pub parts: Vec<Part>,
     pub meter: Arc<ProgressMeter>,
+    /// Each upload returns its part number and its part.
     running: JoinSet<Result<(usize, Part), Error>>,
     /// The number of workers for which the limits are sized.
     workers: usize,
@@ -149,10 +150,8 @@ impl Uploads {
         while self.running.len() >= self.workers * UPLOADS_PER_WORKER {
             self.wait_for_one(targets).await?;
         }
-        let bytes: usize = part.content.objects.iter().map(Bytes::len).sum();
-        let kib = bytes.div_ceil(1024).min(self.workers * UPLOAD_KIB_PER_WORKER);
-        let memory = Arc::clone(&self.memory).acquire_many_owned(u32::try_from(kib).unwrap_or(u32::MAX));
-        let (memory, targets, meter) = (memory.await, targets.clone(), Arc::clone(&self.meter));
+        let memory = self.reserve_memory(&part).await;
+        let (targets, meter) = (targets.clone(), Arc::clone(&self.meter));
         self.running.spawn(async move {
             let EncodedPart {
                 number,
@@ -160,14 +159,25 @@ impl Uploads {
                 content,
                 index,
             } = part;
-            let stored = targets.upload(&content).await?;
-            drop((content.objects, memory));
+            let content_bytes = targets.upload(&content).await?;
+            // Free the buffers, and then their reservation.
+            drop(content.objects);
+            drop(memory);
             // The index is written second, so an index always describes the part of the same number.
-            meter.add_stored(bytes, stored + targets.upload(&index).await?);
+            let index_bytes = targets.upload(&index).await?;
+            meter.add_stored(bytes, content_bytes + index_bytes);
             let (hash, index) = (content.hash, Some(index.hash));
             Ok((number, Part { bytes, hash, index }))
         });
         Ok(())
+    }
+
+    /// Waits until `part` fits into the memory limit. A part that exceeds the limit reserves all of it.
+    async fn reserve_memory(&mut self, part: &EncodedPart) -> Result<OwnedSemaphorePermit, AcquireError> {
+        let bytes: usize = part.content.objects.iter().map(Bytes::len).sum();
+        let kib = bytes.div_ceil(1024).min(self.workers * UPLOAD_KIB_PER_WORKER);
+        let permits = u32::try_from(kib).unwrap_or(u32::MAX);
+        Arc::clone(&self.memory).acquire_many_owned(permits).await
     }
 
     /// Waits until every part is durable.

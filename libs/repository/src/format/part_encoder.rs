@@ -1,5 +1,9 @@
 //! Encodes a backup part frame by frame, so that its content is compressed while it is in the CPU cache and is never
 //! held in memory as a whole. The result has the same format as that of `envelope::seal`.
+//!
+//! A part is one of the objects in which a backup is stored: a header line, followed by the compressed content. The
+//! header is known only at the end, so the buffer starts with room for it. A frame is compressed independently of the
+//! others.
 
 use super::codec::{Codec, append_zstd_frame};
 use super::envelope::{Encoding, HEADER_MAX, Header, Kind, seal_payload};
@@ -19,28 +23,24 @@ const SPARE_BYTES: usize = 32 << 20;
 pub(crate) struct SpareBuffers(Arc<Mutex<Vec<Vec<u8>>>>);
 
 /// An encoded object. Its buffer becomes a spare when it is dropped.
-struct Lent {
+struct EncodedBuffer {
     buffer: Vec<u8>,
+    /// The offset of the header. The bytes before it are unused.
     start: usize,
     spares: SpareBuffers,
 }
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for EncodedBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.buffer[self.start..]
     }
 }
 
-impl Drop for Lent {
+impl Drop for EncodedBuffer {
     fn drop(&mut self) {
         let mut spares = self.spares.0.lock();
-        if spares
-            .iter()
-            .chain([&self.buffer])
-            .map(Vec::capacity)
-            .sum::<usize>()
-            <= SPARE_BYTES
-        {
+        let spare_bytes: usize = spares.iter().map(Vec::capacity).sum();
+        if spare_bytes + self.buffer.capacity() <= SPARE_BYTES {
             spares.push(std::mem::take(&mut self.buffer));
         }
     }
@@ -94,6 +94,7 @@ impl PartEncoder {
         let (mut buffer, frames) = match self.output {
             Output::None(buffer) => (buffer, Vec::new()),
             Output::Zstd(mut buffer, lengths) => {
+                // Even empty content needs one frame to be valid Zstandard data.
                 if lengths.is_empty() {
                     append_zstd_frame(&[], self.encoding.level, &mut buffer)
                         .map_err(EncodeError::Compress)?;
@@ -118,12 +119,13 @@ impl PartEncoder {
             cipher: None,
             about: BTreeMap::new(),
         };
+        // This encrypts the content if there is a key, and fills in `stored` and `cipher`.
         let line = seal_payload(header, &self.encoding, &mut buffer, HEADER_MAX)?;
         let start = HEADER_MAX - line.len();
         buffer[start..HEADER_MAX].copy_from_slice(line.as_bytes());
         // The limit on uploads counts lengths, so the rest of a buffer that held a larger part must not stay resident.
         buffer.shrink_to_fit();
-        Ok(Bytes::from_owner(Lent {
+        Ok(Bytes::from_owner(EncodedBuffer {
             buffer,
             start,
             spares: self.spares,

@@ -180,20 +180,30 @@ impl BranchSearch<'_, '_> {
         // Only a restore point name can select an abandoned timeline. The current timeline will use each LSN and
         // transaction ID too, perhaps in WAL that is not archived yet.
         if let (RecoveryTarget::Name(_), &[timeline]) = (request.target, abandoned.as_slice()) {
-            let in_history = RestoreRequest {
-                backup: None,
-                timeline: Some(current),
-                ..*request
-            };
-            let found = locate(self.read, backups, inventory, &in_history, progress)
-                .await
-                .map_err(unreadable)?;
-            let history_has_name = found.is_some_and(|found| found.location.at.is_some());
-            if !history_has_name {
+            let is_also_in_history = self.history_has_target(backups, request, progress).await?;
+            if !is_also_in_history {
                 return Ok(Some(TimelineNote::Abandoned { timeline }));
             }
         }
         Err(Ambiguous::Target { abandoned, current }.into())
+    }
+
+    /// Returns whether the archived history of `current` has the request's restore point, after any backup.
+    async fn history_has_target(
+        &self,
+        backups: &[BackupMetadata],
+        request: &RestoreRequest<'_>,
+        progress: &(dyn Fn(&str) + Sync),
+    ) -> Result<bool, PlanError> {
+        let in_history = RestoreRequest {
+            backup: None,
+            timeline: Some(self.current),
+            ..*request
+        };
+        let found = locate(self.read, backups, self.inventory, &in_history, progress)
+            .await
+            .map_err(unreadable)?;
+        Ok(found.is_some_and(|found| found.location.at.is_some()))
     }
 
     /// Returns the first result that `visit` yields for a record of `branch`.
@@ -262,12 +272,14 @@ impl BranchSearch<'_, '_> {
         // Go from the highest timeline to the lowest.
         let mut timelines = inventory.segments.iter().rev().peekable();
         while let Some((timeline, numbers)) = timelines.next() {
-            // No WAL needs reading for the oldest timeline, or if the first segment was archived well before `time`.
+            let is_oldest = timelines.peek().is_none();
+            // The archive time is from the store's clock, so it proves the order only beyond the possible skew.
             let archived_ms = numbers
                 .first()
                 .and_then(|first| inventory.written_ms.get(&(*timeline, first)));
-            if timelines.peek().is_none() || archived_ms.is_some_and(|ms| *ms < time / 1_000 - CLOCK_SKEW_MS)
-            {
+            let began_well_before = archived_ms.is_some_and(|ms| *ms < time / 1_000 - CLOCK_SKEW_MS);
+            // In these cases, no WAL needs reading.
+            if is_oldest || began_well_before {
                 return Ok(Some(*timeline));
             }
             let first = self.first_commit_time(inventory.branch_since_fork(*timeline));
@@ -320,7 +332,8 @@ impl BranchSearch<'_, '_> {
         })
     }
 
-    /// Returns a warning if the ancestor `timeline` is known to have had the last commit up to `time`.
+    /// Returns a warning if `time` is after `last`, the last commit of the ancestor `timeline`, and no later timeline
+    /// can have had a commit in between.
     fn after_end_note(&self, timeline: TimelineId, last: LastCommit, time: i64) -> Option<TimelineNote> {
         // A following timeline without a segment of its own may have had the commits up to `time`.
         let next = self.inventory.next_ancestor(timeline, self.current);
@@ -346,9 +359,10 @@ impl BranchSearch<'_, '_> {
                 }
                 branch.from = *lsn;
             }
-            // `stops_at_record` is `Some(true)` for the record at which a recovery to `target` would stop.
-            let is_target =
-                |at: Lsn, record: &[u8]| stops_at_record(target, at, record)?.then_some(branch.timeline);
+            let is_target = |at: Lsn, record: &[u8]| {
+                let recovery_stops_here = stops_at_record(target, at, record) == Some(true);
+                recovery_stops_here.then_some(branch.timeline)
+            };
             found.extend(self.find(branch, is_target).await?);
         }
         Ok(found)

@@ -286,6 +286,7 @@ fn find_process_by_cwd(predicate: impl Fn(&Path) -> bool) -> Option<i32> {
 /// Rejects symbolic and hard links below `dir`, so that the restore cannot write or remove files outside the directory.
 /// `data_dir` is the data directory that contains `dir`, or `None` within a tablespace, where no link is allowed.
 fn reject_links(dir: &Path, data_dir: Option<&Path>) -> Result<(), DestinationError> {
+    // Only `pg_tblspc` may contain symbolic links.
     let holds_tablespace_links =
         data_dir.is_some_and(|data_dir| dir == data_dir.join(tablespaces::PG_TBLSPC));
     let failed = FileError::at(dir);
@@ -312,10 +313,11 @@ fn reject_links(dir: &Path, data_dir: Option<&Path>) -> Result<(), DestinationEr
 
 /// Returns whether `path` is below a WAL directory of `data_dir`, which is `None` within a tablespace.
 fn is_in_wal_dir(path: &Path, data_dir: Option<&Path>) -> bool {
-    path.ancestors()
-        .any(|it| it.parent() == data_dir && is_wal_dir(it))
+    let mut top_level_entries = path.ancestors().filter(|ancestor| ancestor.parent() == data_dir);
+    top_level_entries.any(is_wal_dir)
 }
 
+/// Returns whether `path` is `pg_wal`, or one of pgctl's own directories, which can hold fetched WAL.
 fn is_wal_dir(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     path.is_dir() && (name == "pg_wal" || name.contains("pgctl"))

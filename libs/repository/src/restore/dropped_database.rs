@@ -24,7 +24,8 @@ const HEAP_INPLACE: (u8, u8) = (RM_HEAP_ID, 0x70);
 const RM_DBASE_ID: u8 = 4;
 /// `RM_XLOG_ID` and `XLOG_CHECKPOINT_ONLINE`.
 const CHECKPOINT: (u8, u8) = (0, 0x10);
-/// A drop waits for the running checkpoint and for its own. It then only removes the files.
+/// The most checkpoint records that can lie within one drop. It waits for the running checkpoint and for its own, and
+/// then only removes the files.
 const CHECKPOINTS_WITHIN_DROP: u32 = 3;
 
 /// Checks that a recovery of `backup` up to `last_record` does not replay the beginning of a `DROP DATABASE` without its
@@ -45,8 +46,11 @@ pub(crate) async fn check_unfinished_drop(
         }
         search.visit(at, record)
     };
-    let found = history.scan(first..usize::MAX, visit).await;
-    found.map_err(unreadable)?.unwrap_or(Ok(()))
+    match history.scan(first..usize::MAX, visit).await.map_err(unreadable)? {
+        Some(result) => result,
+        // The archive ends without showing an unfinished drop.
+        None => Ok(()),
+    }
 }
 
 /// Reads backward from `last_record`. Returns the index of a segment before which no unfinished drop can have begun.
@@ -82,7 +86,7 @@ fn dbase_drop(server_version: u32) -> (u8, u8) {
 /// records may come in any order.
 #[derive(Default)]
 struct Suspects {
-    /// The transactions that are running in every snapshot record. `None` until there is such a record.
+    /// The transactions that every snapshot record (`XLOG_RUNNING_XACTS`) lists. `None` until there is such a record.
     always_running: Option<BTreeSet<u32>>,
     /// The transactions that are no unfinished drop: they have ended, or changed something other than a shared catalog.
     ruled_out: BTreeSet<u32>,
@@ -133,6 +137,20 @@ fn running_transactions(record: &[u8]) -> Option<Vec<u32>> {
     Snapshot::parse(record)?.running
 }
 
+/// A WAL record that concerns a drop. The steps are those that [`DropSearch`] lists.
+enum DropEvent {
+    /// Step 1: an in-place update of this shared catalog.
+    CatalogUpdated(Relation),
+    /// Step 2: a deletion from the catalog that was updated last.
+    RowDeleted,
+    /// Step 3: the removal of a database's files.
+    FilesRemoved,
+    /// Step 4: the commit or abort of this transaction.
+    TransactionEnded(u32),
+    /// A list of all running transactions.
+    Snapshot { running: Vec<u32> },
+}
+
 /// Follows drops through the WAL. A drop writes these records, in this order:
 ///
 /// 1. An in-place update of `pg_database`, which marks the database invalid. Older servers omit it.
@@ -145,17 +163,19 @@ struct DropSearch {
     /// The last record that recovery replays.
     last_record: Lsn,
     server_version: u32,
-    /// The position by which an update before the target has been followed by its deletion, if at all.
+    /// One segment after the target. An in-place update before the target is no drop if no deletion has followed by
+    /// then.
     deletion_due: Lsn,
     /// The position of the record that was visited last.
     previous: Option<Lsn>,
-    /// The record before the last in-place update of a shared catalog, if recovery replays that. Vacuum writes them too.
+    /// The record before the last in-place update of a shared catalog, if recovery replays that update. Vacuum writes
+    /// such updates too, so this is only a candidate for step 1.
     before_update: Option<Lsn>,
-    /// The catalog of that update, which is `pg_database`.
-    updated: Option<Relation>,
-    /// The open transactions that have deleted from that catalog, each with `before_update`.
+    /// The catalog of that update. In a drop, it is `pg_database`.
+    updated_catalog: Option<Relation>,
+    /// Maps each open transaction that has reached step 2 to the record before its in-place update.
     deleting: BTreeMap<u32, Lsn>,
-    /// The open transactions that have removed a database's files, each with the record before its first effect.
+    /// Maps each open transaction that has reached step 3 to the record before its first replayed effect.
     dropping: BTreeMap<u32, Lsn>,
 }
 
@@ -167,7 +187,7 @@ impl DropSearch {
             deletion_due: Lsn(last_record.0.saturating_add(segment_bytes)),
             previous: None,
             before_update: None,
-            updated: None,
+            updated_catalog: None,
             deleting: BTreeMap::new(),
             dropping: BTreeMap::new(),
         }
@@ -189,34 +209,59 @@ impl DropSearch {
         (!may_still_find_drop).then_some(Ok(()))
     }
 
+    /// Advances the state of the drops by the record at `at`, which the transaction `xid` wrote.
     fn track_drops(&mut self, at: Lsn, kind: (u8, u8), xid: u32, record: &[u8]) {
         let is_replayed = at <= self.last_record;
         let previous = self.previous.replace(at);
         // The target that would avoid this record. `None` if recovery stops before the record anyway.
         let stop_before_record = if is_replayed { previous } else { None };
-        let shared_catalog = changed_relation(record, self.server_version).filter(|it| it.database == 0);
-        // ALTER DATABASE SET TABLESPACE also removes files, but after its commit and without a transaction ID.
-        let removes_dropped_files = kind == dbase_drop(self.server_version) && xid != 0;
-        if kind == HEAP_INPLACE && shared_catalog.is_some() {
-            self.before_update = stop_before_record;
-            self.updated = shared_catalog;
-        } else if kind == HEAP_DELETE && shared_catalog == self.updated {
-            if let Some(before_update) = self.before_update {
-                self.deleting.insert(xid, before_update);
+        match self.classify(kind, xid, record) {
+            Some(DropEvent::CatalogUpdated(catalog)) => {
+                self.before_update = stop_before_record;
+                self.updated_catalog = Some(catalog);
             }
-        } else if removes_dropped_files {
-            if let Some(before_first_effect) = self.deleting.remove(&xid).or(stop_before_record) {
-                self.dropping.insert(xid, before_first_effect);
+            Some(DropEvent::RowDeleted) => {
+                if let Some(before_update) = self.before_update {
+                    self.deleting.insert(xid, before_update);
+                }
             }
-        } else if let Some(running) = running_transactions(record) {
+            Some(DropEvent::FilesRemoved) => {
+                if let Some(before_first_effect) = self.deleting.remove(&xid).or(stop_before_record) {
+                    self.dropping.insert(xid, before_first_effect);
+                }
+            }
             // A crash ends a transaction without a record.
-            self.deleting.retain(|xid, _| running.contains(xid));
-        } else if let Some(ended) = ended_transaction(record) {
-            self.deleting.remove(&ended);
-            if is_replayed {
-                self.dropping.remove(&ended);
+            Some(DropEvent::Snapshot { running }) => self.deleting.retain(|xid, _| running.contains(xid)),
+            Some(DropEvent::TransactionEnded(ended)) => {
+                self.deleting.remove(&ended);
+                // An end that recovery does not replay leaves the drop unfinished.
+                if is_replayed {
+                    self.dropping.remove(&ended);
+                }
             }
+            None => {}
         }
+    }
+
+    /// Returns what the record means for a drop, if anything. `kind` is its resource manager ID and record type.
+    fn classify(&self, kind: (u8, u8), xid: u32, record: &[u8]) -> Option<DropEvent> {
+        let shared_catalog = changed_relation(record, self.server_version).filter(|it| it.database == 0);
+        if kind == HEAP_INPLACE
+            && let Some(catalog) = shared_catalog
+        {
+            return Some(DropEvent::CatalogUpdated(catalog));
+        }
+        if kind == HEAP_DELETE && shared_catalog == self.updated_catalog {
+            return Some(DropEvent::RowDeleted);
+        }
+        // ALTER DATABASE SET TABLESPACE also removes files, but after its commit and without a transaction ID.
+        if kind == dbase_drop(self.server_version) && xid != 0 {
+            return Some(DropEvent::FilesRemoved);
+        }
+        if let Some(running) = running_transactions(record) {
+            return Some(DropEvent::Snapshot { running });
+        }
+        ended_transaction(record).map(DropEvent::TransactionEnded)
     }
 }
 

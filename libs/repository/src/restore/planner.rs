@@ -41,12 +41,7 @@ pub async fn plan_restore(
     request: &RestoreRequest<'_>,
     progress: impl Fn(&str) + Send + Sync,
 ) -> Result<RestorePlan, PlanError> {
-    // An unreadable record of an old version must not prevent every restore of the current one.
-    if let (RecoveryTarget::Time(micros), None) = (request.target, request.backup)
-        && let Ok(Some(old)) = crate::predecessor_at(repository, incarnation, micros / 1_000).await
-    {
-        return Err(PlanError::BeforeUpgrade(old.incarnation().to_owned()));
-    }
+    reject_time_before_upgrade(repository, incarnation, request).await?;
     let read = |segment| read_archived(repository, incarnation, segment).boxed();
     match plan_reading(&read, backups, inventory, request, &progress).await {
         Err(refusal) => {
@@ -57,6 +52,23 @@ pub async fn plan_restore(
     }
 }
 
+/// Rejects a target time at which the cluster still ran an older major version, unless the request names a backup. That
+/// version's backups and WAL are a separate incarnation (one cluster name and system identifier).
+async fn reject_time_before_upgrade(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    request: &RestoreRequest<'_>,
+) -> Result<(), PlanError> {
+    let (RecoveryTarget::Time(micros), None) = (request.target, request.backup) else {
+        return Ok(());
+    };
+    match crate::predecessor_at(repository, incarnation, micros / 1_000).await {
+        Ok(Some(old)) => Err(PlanError::BeforeUpgrade(old.incarnation().to_owned())),
+        // An unreadable record of an old version must not prevent every restore of the current one.
+        Ok(None) | Err(_) => Ok(()),
+    }
+}
+
 /// A segment with an invalid record counts as a gap. This plans a restore to a target before that record.
 async fn plan_before_invalid_wal(
     read: &ReadSegment<'_>,
@@ -64,10 +76,12 @@ async fn plan_before_invalid_wal(
     inventory: &Inventory,
     request: &RestoreRequest<'_>,
 ) -> Option<RestorePlan> {
+    // `damaged` maps a segment to the LSN up to which it is valid, or to `None` if none of it is.
     let has_partly_valid_segment = inventory.damaged.values().any(Option::is_some);
     if !has_partly_valid_segment {
         return None;
     }
+    // Plan as if the partly valid segments were intact, and then check that replay ends before their damage.
     let mut lenient = inventory.clone();
     lenient.damaged.retain(|_, valid_until| valid_until.is_none());
     let plan = plan_reading(read, backups, &lenient, request, &|_| ())
@@ -130,7 +144,8 @@ pub async fn plan_with_unarchived_wal(
     let plan = plan_reading(&read, &complete, &extended, request, &|_| ())
         .await
         .ok()?;
-    (plan.reach_at > (timeline, last)).then(|| RestorePlan {
+    let needs_unarchived_wal = plan.reach_at > (timeline, last);
+    needs_unarchived_wal.then(|| RestorePlan {
         reach: inventory.segment_name(timeline, last),
         reach_at: (timeline, last),
         reach_ms: inventory.written_ms.get(&(timeline, last)).copied(),
@@ -160,11 +175,12 @@ async fn read_unarchived(
     Some(content)
 }
 
-/// Narrows windows to the times that are possible targets, according to the commits near their ends. The clocks of the
-/// backup's node and of the store can differ from the primary's.
+/// Narrows restore windows (the time ranges for point-in-time recovery) to the times that are possible targets,
+/// according to the commits near their ends. The clocks of the backup's node and of the store can differ from the
+/// primary's.
 #[derive(Debug, Default)]
 pub struct WindowTimes {
-    /// The start of the window that was read last.
+    /// The start of the window that was read last, so that the same WAL is not read again.
     start: Option<WindowStart>,
 }
 
@@ -172,6 +188,7 @@ pub struct WindowTimes {
 struct WindowStart {
     /// The end of the window's first backup.
     lsn: Lsn,
+    /// The time of the last commit before `lsn`.
     previous_commit_us: Option<i64>,
 }
 
@@ -276,7 +293,13 @@ struct Planner<'a, 'r> {
 }
 
 impl Planner<'_, '_> {
-    /// Plans the request for `target` without reading WAL. Its errors also explain why a search has found nothing.
+    /// Fails if `target` is impossible even judging by the metadata alone. After a search has found nothing, that is
+    /// the more useful error.
+    fn reject_if_impossible(&self, target: &RecoveryTarget) -> Result<(), PlanError> {
+        self.plan_unresolved(target).map(drop)
+    }
+
+    /// Plans the request for `target` without reading WAL.
     fn plan_unresolved(&self, target: &RecoveryTarget) -> Result<RestorePlan, PlanError> {
         let request = RestoreRequest {
             target,
@@ -303,7 +326,7 @@ impl Planner<'_, '_> {
             later_use,
         }) = found
         else {
-            self.plan_unresolved(self.request.target)?;
+            self.reject_if_impossible(self.request.target)?;
             return Err(PlanError::TargetNotFound);
         };
         let plan = self.plan_lsn(at, side).await?;
@@ -312,7 +335,7 @@ impl Planner<'_, '_> {
 
     async fn plan_lsn(&self, lsn: Lsn, side: Side) -> Result<RestorePlan, PlanError> {
         let Some(target) = self.history.find_lsn(lsn, side).await?.target else {
-            self.plan_unresolved(self.request.target)?;
+            self.reject_if_impossible(self.request.target)?;
             return Err(PlanError::TooLate {
                 target: lsn.to_string(),
                 reach: self.history.last_segment(),
@@ -336,8 +359,7 @@ impl Planner<'_, '_> {
         // An exclusive target also leaves out the commits at exactly that time.
         let until = time.saturating_sub(i64::from(self.request.exclusive));
         let search = self.history.find_time(until, guess).await?;
-        // Concurrent commits with earlier times can follow the one with the latest.
-        let last_commit = search.last_commit.map(|commit| commit.at).unwrap_or_default();
+        let last_commit_at = search.last_commit.map(|commit| commit.at).unwrap_or_default();
         let refusal = match self.plan_found(time, search).await {
             Ok(plan) => return Ok(plan),
             Err(refusal) => refusal,
@@ -347,22 +369,26 @@ impl Planner<'_, '_> {
             return Err(refusal);
         }
         // No later commit is reachable, but the exact time of a commit names it.
-        let exact = self
-            .history
-            .find_time(until.saturating_sub(1), guess)
-            .await?
-            .target;
-        match exact.filter(|it| it.time == Some(until)) {
-            Some(commit) => self.plan_lsn(commit.at.max(last_commit), Side::After).await,
-            None => Err(refusal),
-        }
+        let Some(commit_at) = self.find_commit_at_exactly(until, guess).await? else {
+            return Err(refusal);
+        };
+        // Concurrent commits with earlier times can follow the one with the latest.
+        self.plan_lsn(commit_at.max(last_commit_at), Side::After).await
+    }
+
+    /// Returns the position of the first commit at or after `time`, provided that it has exactly that time.
+    async fn find_commit_at_exactly(&self, time: i64, guess: Lsn) -> Result<Option<Lsn>, PlanError> {
+        let search = self.history.find_time(time.saturating_sub(1), guess).await?;
+        let commit = search.target.filter(|commit| commit.time == Some(time));
+        Ok(commit.map(|commit| commit.at))
     }
 
     /// Turns the result of the search for `time` into a plan, or explains why that time is no possible target.
     async fn plan_found(&self, time: i64, search: Search) -> Result<RestorePlan, PlanError> {
         let Search { target, last_commit } = search;
         let Some(target) = target else {
-            self.plan_unresolved(&RecoveryTarget::Immediate)?;
+            // A missing or incomplete backup is the more basic problem.
+            self.reject_if_impossible(&RecoveryTarget::Immediate)?;
             return Err(PlanError::TargetNotArchived {
                 target: show_briefly(time),
                 is_in_future: time > jiff::Timestamp::now().as_microsecond(),
@@ -373,13 +399,27 @@ impl Planner<'_, '_> {
         if last_commit.is_some() {
             return self.plan_to(target).await;
         }
-        // The WAL before the first later commit is missing. The time at which a backup ended shows that it precedes the
-        // target only if it is from the clock that timed the commits.
-        let explain = |error| self.plan_unresolved(self.request.target).err().unwrap_or(error);
-        let plan = self.plan_to(target).await.map_err(explain)?;
+        self.plan_without_earlier_commit(time, target).await
+    }
+
+    /// Plans a recovery that stops before `target`, the first commit after `time`, if the WAL before that commit is
+    /// missing. Only the backup's end time can then show that the backup precedes `time`.
+    async fn plan_without_earlier_commit(
+        &self,
+        time: i64,
+        target: TargetRecord,
+    ) -> Result<RestorePlan, PlanError> {
+        let prefer_metadata_error = |error| {
+            self.reject_if_impossible(self.request.target)
+                .err()
+                .unwrap_or(error)
+        };
+        let plan = self.plan_to(target).await.map_err(prefer_metadata_error)?;
         let backup = self.backup_of(&plan)?;
-        if backup.from_standby || backup.ended_ms > time / 1_000 {
-            return Err(explain(PlanError::NoEarlierCommit {
+        // A standby's clock is not the one that timed the commits.
+        let is_known_to_precede = !backup.from_standby && backup.ended_ms <= time / 1_000;
+        if !is_known_to_precede {
+            return Err(prefer_metadata_error(PlanError::NoEarlierCommit {
                 target: show_briefly(time),
                 backup: plan.backup,
                 nearest: target.time.map(format_micros).unwrap_or_default(),

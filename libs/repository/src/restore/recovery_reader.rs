@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::repository::Repository;
 use crate::restore::recovery::{RecoveryPlan, SegmentScan};
 use crate::store::WRITE_MAX;
-use crate::wal::read_ahead::{ReadAhead, prefetched, read_ahead_depth};
+use crate::wal::read_ahead::{Fetch, ReadAhead, prefetched, read_ahead_depth};
 use crate::wal::wal_name::WalName;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag};
 use parking_lot::Mutex;
@@ -77,26 +77,32 @@ impl RecoveryReader {
         repository: &Repository,
         name: WalName,
     ) -> Result<Option<Arc<RecoveryFile>>, Error> {
-        let fetch = |name| Arc::clone(&self.recovery).fetch(repository.clone(), name);
-        let started = {
-            let mut read_ahead = self.read_ahead.lock();
-            let started = read_ahead.take(name);
-            if let WalName::Segment(segment) = name {
-                read_ahead.advance(&self.plan().next_segments(segment, self.depth), |name| {
-                    let fetching = fetch(name);
-                    async move { fetching.await.map_err(Arc::new) }
-                });
-            }
-            started
-        };
+        let started = self.advance_read_ahead(repository, name);
         // A segment with invalid records may have been repaired since it was fetched.
         let is_intact = |file: &Arc<RecoveryFile>| file.scan.as_ref().is_some_and(SegmentScan::is_intact);
         let file = match prefetched(started).await.filter(is_intact) {
-            None => Box::pin(fetch(name)).await?,
+            None => Box::pin(Arc::clone(&self.recovery).fetch(repository.clone(), name)).await?,
             file => file,
         };
         let Some(file) = file else { return Ok(None) };
         self.validate(repository, name, file).await.map(Some)
+    }
+
+    /// Takes the fetch of `name` that was started in advance, if any, and starts to fetch the segments after `name`.
+    fn advance_read_ahead(
+        &self,
+        repository: &Repository,
+        name: WalName,
+    ) -> Option<Fetch<RecoveryFile, Error>> {
+        let mut read_ahead = self.read_ahead.lock();
+        let started = read_ahead.take(name);
+        if let WalName::Segment(segment) = name {
+            read_ahead.advance(&self.plan().next_segments(segment, self.depth), |name| {
+                let fetching = Arc::clone(&self.recovery).fetch(repository.clone(), name);
+                async move { fetching.await.map_err(Arc::new) }
+            });
+        }
+        started
     }
 
     /// Like [`RecoveryReader::serve`], for a file from another source.
@@ -110,6 +116,7 @@ impl RecoveryReader {
         self.validate(repository, name, file).await
     }
 
+    /// Rejects a segment that is damaged or creates a tablespace in a forbidden location.
     async fn validate(
         &self,
         repository: &Repository,
@@ -138,25 +145,31 @@ impl Recovery {
         }
     }
 
-    /// Returns whether `content` is a timeline's first segment only up to the fork, while `pg_wal` has at least as much of
-    /// it. The server would replace that file, which it has streamed or an operator has salvaged.
+    /// Returns whether serving `content` would replace a more complete file in `pg_wal`, which the server has streamed
+    /// or an operator has salvaged.
+    ///
+    /// If a timeline's first segment is not archived, the plan substitutes the parent timeline's copy (`fork_copy`),
+    /// with zeros after the timeline switch. A local file with the same beginning has at least as much WAL.
     fn would_truncate(&self, name: WalName, content: &[u8]) -> bool {
         let segment_bytes = self.plan.segment_bytes.max(1);
         let (WalName::Segment(segment), Some(fork)) = (name, self.plan.fork_copy) else {
             return false;
         };
-        if segment.timeline <= fork.timeline || segment.number(segment_bytes) != fork.number {
+        let has_substitute_from_parent =
+            segment.timeline > fork.timeline && segment.number(segment_bytes) == fork.number;
+        if !has_substitute_from_parent {
             return false;
         }
-        let offset = usize::try_from(fork.end.0 % segment_bytes).unwrap_or(usize::MAX);
-        let local = self.data_dir.join("pg_wal").join(name.to_string());
-        content.split_at_checked(offset).is_some_and(|(before, after)| {
-            after.iter().all(|byte| *byte == 0)
-                && os_account::read(&local).is_ok_and(|it| it.starts_with(before))
-        })
+        let switch_offset = usize::try_from(fork.end.0 % segment_bytes).unwrap_or(usize::MAX);
+        let Some((before_switch, after_switch)) = content.split_at_checked(switch_offset) else {
+            return false;
+        };
+        let ends_at_switch = after_switch.iter().all(|byte| *byte == 0);
+        let local_path = self.data_dir.join("pg_wal").join(name.to_string());
+        ends_at_switch && os_account::read(&local_path).is_ok_and(|local| local.starts_with(before_switch))
     }
 
-    /// Scans and spools a segment. Other files stay in memory.
+    /// Checks a segment's records, and writes it to an unnamed file (spools it). Other files stay in memory.
     async fn prepare(self: Arc<Self>, name: WalName, content: Vec<u8>) -> Result<Arc<RecoveryFile>, Error> {
         let preparing = tokio::task::spawn_blocking(move || {
             let (scan, spooled) = match name {

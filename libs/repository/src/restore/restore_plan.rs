@@ -125,7 +125,8 @@ pub(crate) fn plan_with_location(
         let chosen = choose_backup(backups, inventory, request, location, candidates)?;
         plan_from(backups, inventory, request, location, chosen)
     };
-    // An older backup reaches the same target through more WAL, unless that has a gap or the target is the backup's end.
+    // Prefer a reliable backup (one that no check has found fault with), even an older one. It reaches the same target
+    // through more WAL, unless that has a gap or the target is the backup's end.
     match request.target {
         RecoveryTarget::Immediate => plan_with(Candidates::All),
         _ => plan_with(Candidates::Reliable).or_else(|_| plan_with(Candidates::All)),
@@ -226,12 +227,7 @@ fn check_target_reachable(
         (RecoveryTarget::Lsn(lsn), None) => Some(*lsn),
         (_, None) => None,
     };
-    // The end of a timeline whose primary has failed can exist only in the first segment of its successor.
-    let next = plan.reach_at.1 + 1;
-    let end = match inventory.fork_segment_copy(plan.timeline, next) {
-        Some((_, fork)) if plan.holes.is_empty() => fork,
-        _ => Lsn(next.saturating_mul(inventory.segment_bytes)),
-    };
+    let end = reachable_end(plan, inventory);
     match (position, plan.holes.first()) {
         (Some(at), _) if at < end => Ok(()),
         // A target without a position may be anywhere, so assume that it is after the gap.
@@ -245,6 +241,17 @@ fn check_target_reachable(
             reach: plan.reach.clone(),
         }),
         (None, None) => Ok(()),
+    }
+}
+
+/// Returns the LSN at which the WAL that `plan` can replay ends.
+fn reachable_end(plan: &RestorePlan, inventory: &Inventory) -> Lsn {
+    let (_, reach_number) = plan.reach_at;
+    let next_segment = reach_number + 1;
+    // The end of a timeline whose primary has failed can exist only in the first segment of its successor.
+    match inventory.fork_segment_copy(plan.timeline, next_segment) {
+        Some((_, fork)) if plan.holes.is_empty() => fork,
+        _ => Lsn(next_segment.saturating_mul(inventory.segment_bytes)),
     }
 }
 
@@ -270,7 +277,8 @@ fn narrow_to_target_timeline(
     let Some((timeline, at)) = stop_position(&plan, inventory, backup, location) else {
         return plan;
     };
-    if !(backup.timeline..plan.timeline).contains(&timeline) {
+    let stops_on_earlier_timeline = (backup.timeline..plan.timeline).contains(&timeline);
+    if !stops_on_earlier_timeline {
         return plan;
     }
     let Some(spans) = inventory.recovery_ranges(backup.start_timeline(inventory), backup.start, timeline)
@@ -280,11 +288,11 @@ fn narrow_to_target_timeline(
     let Some(reach_at @ (reach_timeline, reach)) = inventory.last_reachable_segment(&spans) else {
         return plan;
     };
-    // The target's segment may exist only as the copy with which the next timeline begins.
     let target_segment = inventory.segment_number(at);
-    let reaches_target = reach >= target_segment
-        || (reach + 1 == target_segment && inventory.fork_segment_copy(timeline, target_segment).is_some());
-    if !reaches_target {
+    // The target's segment may exist only as the copy with which the next timeline begins.
+    let is_in_next_timelines_copy =
+        reach + 1 == target_segment && inventory.fork_segment_copy(timeline, target_segment).is_some();
+    if reach < target_segment && !is_in_next_timelines_copy {
         return plan;
     }
     RestorePlan {
@@ -331,7 +339,8 @@ impl RestorePlan {
             .chain(later_use)
     }
 
-    /// Returns a position from which on no later record is replayed. `backup` is the plan's.
+    /// Returns the highest LSN at which a replayed record can start, or `Lsn(u64::MAX)` if that is unknown. `backup` is
+    /// the plan's.
     pub(crate) fn last_replayed(&self, backup: &BackupMetadata) -> Lsn {
         match (self.stop, &self.target) {
             (Some(stop), _) => stop.last_record,
@@ -348,6 +357,7 @@ impl RestorePlan {
             RecoveryTarget::Latest => Lsn(self.reach_at.1.saturating_mul(inventory.segment_bytes)),
             RecoveryTarget::Immediate => self.start,
             RecoveryTarget::Name(_) => self.target_at.unwrap_or_default(),
+            // These targets mean the same position in every repository, so only the timeline ranks them.
             RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_) | RecoveryTarget::Xid(_) => Lsn(0),
         };
         (inventory.newest_timeline(), position)

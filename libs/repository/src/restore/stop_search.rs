@@ -91,12 +91,13 @@ impl TargetScan {
         self.search.last_commit = None;
     }
 
-    /// Examines the next record. Returns whether the search is complete.
+    /// Examines the next record. Returns whether the search is complete. `is_target` recognizes the target's record.
     fn visit(&mut self, at: Lsn, record: &[u8], is_target: &impl Fn(Lsn, &[u8]) -> bool) -> bool {
         let previous = self.previous.replace(at);
         // With `Side::After`, one more record is read after the target, to learn its position.
         if let Some(target) = &mut self.search.target {
-            target.stop.next_record = previous.is_some().then_some(at);
+            let follows_without_gap = previous.is_some();
+            target.stop.next_record = follows_without_gap.then_some(at);
             return true;
         }
         if !is_target(at, record) {
@@ -105,6 +106,7 @@ impl TargetScan {
         }
         let stop = match self.side {
             Side::Before => {
+                // After a gap, the record's own link to its predecessor (`xl_prev`) supplies the position.
                 let Some(last_record) = previous.or(previous_record(record)) else {
                     return false;
                 };
@@ -142,6 +144,27 @@ fn archived_segments(inventory: &Inventory, timeline: TimelineId) -> Vec<(Timeli
     segments
 }
 
+/// Completes `segments` with the segment in which a successor forks from `timeline`, and returns the LSN of the fork.
+///
+/// The successor begins with a copy of that segment, which can be the only one if the timeline's primary has failed.
+/// `fork_segment_copy` finds such a copy only if the timeline's own is missing or damaged.
+fn append_fork_segment(
+    segments: &mut Vec<(TimelineId, u64)>,
+    inventory: &Inventory,
+    timeline: TimelineId,
+) -> Option<Lsn> {
+    let &(last_timeline, last_number) = segments.last()?;
+    let replaces_damaged_segment =
+        last_timeline == timeline && inventory.fork_segment_copy(timeline, last_number).is_some();
+    if replaces_damaged_segment {
+        segments.pop();
+    }
+    let &(_, last_number) = segments.last()?;
+    let (successor, fork) = inventory.fork_segment_copy(timeline, last_number + 1)?;
+    segments.push((successor, last_number + 1));
+    Some(fork)
+}
+
 fn failed(error: Error) -> PlanError {
     PlanError::SearchFailed(error.to_string())
 }
@@ -154,18 +177,7 @@ impl<'a, 'r> History<'a, 'r> {
         timeline: TimelineId,
     ) -> Self {
         let mut segments = archived_segments(inventory, timeline);
-        // The end of a timeline whose primary has failed can exist only in the first segment of its successor. That
-        // copy also replaces a damaged last segment.
-        segments.pop_if(|(last_timeline, number)| {
-            *last_timeline == timeline && inventory.fork_segment_copy(timeline, *number).is_some()
-        });
-        let mut end = Lsn(u64::MAX);
-        if let Some(next) = segments.last().map(|(_, number)| number + 1)
-            && let Some((successor, fork)) = inventory.fork_segment_copy(timeline, next)
-        {
-            segments.push((successor, next));
-            end = fork;
-        }
+        let end = append_fork_segment(&mut segments, inventory, timeline).unwrap_or(Lsn(u64::MAX));
         History {
             read,
             progress,
@@ -200,13 +212,19 @@ impl<'a, 'r> History<'a, 'r> {
             .collect()
     }
 
+    /// Returns whether a segment between the two positions is not archived.
     fn has_gap_between(&self, earlier: Lsn, later: Lsn) -> bool {
-        let distance = self.inventory.segment_number(later) - self.inventory.segment_number(earlier);
-        distance > 1 && distance > (self.index_of(later) - self.index_of(earlier)) as u64
+        let number_distance = self.inventory.segment_number(later) - self.inventory.segment_number(earlier);
+        if number_distance <= 1 {
+            return false;
+        }
+        // Numbers count all segments, and indexes count only the archived ones.
+        let index_distance = self.index_of(later) - self.index_of(earlier);
+        number_distance > index_distance as u64
     }
 
     /// Calls `visit` for each record in the segments with these indexes, until it returns `Some`. Skips unreadable
-    /// segments.
+    /// segments, and records them in `unreadable`.
     pub(crate) async fn scan<T>(
         &self,
         indexes: Range<usize>,
@@ -224,11 +242,12 @@ impl<'a, 'r> History<'a, 'r> {
             }
             .boxed()
         };
-        let visit = |at: Lsn, record: &[u8]| (at < self.end).then(|| visit(at, record))?;
+        let visit = |at: Lsn, record: &[u8]| if at < self.end { visit(at, record) } else { None };
         find_record(&read, segments, self.segment_bytes(), visit).await
     }
 
-    /// Returns the commit with the latest time in the last segment that has any, from `from` up to the segment `reach`.
+    /// Returns the commit with the latest time in the last segment that has any, from `from` up to the segment with
+    /// the number `reach`.
     pub(crate) async fn last_commit(&self, from: Lsn, reach: u64) -> Option<Commit> {
         let range = from..Lsn((reach + 1) * self.segment_bytes());
         self.last_commit_in(range).await.ok()?
@@ -308,6 +327,7 @@ impl<'a, 'r> History<'a, 'r> {
                 continue;
             }
             let written_ms = self.inventory.written_ms.get(&(timeline, number));
+            // The archive time is from the store's clock, which may differ from the server's.
             let may_be_later = written_ms.is_none_or(|ms| *ms > until / 1_000 - CLOCK_SKEW_MS);
             if index > guess || may_be_later {
                 probes.extend([index - 1, index]);
@@ -355,6 +375,7 @@ impl<'a, 'r> History<'a, 'r> {
             scan.visit(at, record, &is_target).then_some(())
         };
         self.scan(first..usize::MAX, visit).await.map_err(failed)?;
+        // Without a target, every remaining segment could have had it.
         let last = scan
             .search
             .target

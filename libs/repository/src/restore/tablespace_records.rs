@@ -32,7 +32,7 @@ pub(crate) struct TablespaceScan {
 /// of a standby begins at the last restartpoint, which can be much older than its files.
 ///
 /// # Errors
-/// Fails if the backup's WAL is needed and cannot be read. It is not if one of `others` shows the tablespaces' age.
+/// Fails if the backup's WAL cannot be read. It is not read if earlier backups among `others` have all the tablespaces.
 pub async fn established_tablespaces(
     repository: &Repository,
     incarnation: &IncarnationKey,
@@ -40,11 +40,8 @@ pub async fn established_tablespaces(
     others: &[BackupMetadata],
 ) -> Result<Vec<u32>, Error> {
     let mut oids = Vec::from_iter(backup.tablespaces.iter().map(|it| it.oid));
-    let earlier = others
-        .iter()
-        .filter(|it| it.timeline == backup.timeline && it.stop <= backup.start);
-    let older = Vec::from_iter(earlier.flat_map(|it| &it.tablespaces).map(|it| it.oid));
-    if oids.iter().all(|oid| older.contains(oid)) {
+    let existed_earlier = oids_in_earlier_backups(backup, others);
+    if oids.iter().all(|oid| existed_earlier.contains(oid)) {
         return Ok(oids);
     }
     let inventory = inventory_for(repository, incarnation, backup).await?;
@@ -56,6 +53,7 @@ pub async fn established_tablespaces(
         let fetch = repository.get_wal(incarnation, WalName::Segment(segment));
         async move { Ok(Some(fetch.await?.content)) }.boxed()
     };
+    // Remove each tablespace that the WAL creates. The search ends early once none is left.
     find_record(&read, segments.collect(), segment_bytes, |at, record| {
         let created = parse_creation(record).filter(|_| at >= backup.start)?;
         oids.retain(|oid| *oid != created.oid);
@@ -63,6 +61,17 @@ pub async fn established_tablespaces(
     })
     .await?;
     Ok(oids)
+}
+
+/// Returns the tablespaces of those of `others` that ended before `backup` began, on the same timeline.
+fn oids_in_earlier_backups(backup: &BackupMetadata, others: &[BackupMetadata]) -> Vec<u32> {
+    let mut oids = Vec::new();
+    for other in others {
+        if other.timeline == backup.timeline && other.stop <= backup.start {
+            oids.extend(other.tablespaces.iter().map(|it| it.oid));
+        }
+    }
+    oids
 }
 
 /// Scans the records of a whole segment. For a record that began in the previous segment, only the part in this segment
@@ -116,7 +125,8 @@ pub(super) fn parse_creation(record: &[u8]) -> Option<CreatedTablespace> {
     let (data, length) = main_data(record)?;
     let (oid, path) = data.get(..length)?.split_first_chunk::<4>()?;
     let path = std::str::from_utf8(path.strip_suffix(&[0])?).ok()?;
-    (data.len() == length && path.starts_with('/') && !path.contains('\0')).then(|| CreatedTablespace {
+    let is_plausible = data.len() == length && path.starts_with('/') && !path.contains('\0');
+    is_plausible.then(|| CreatedTablespace {
         oid: u32::from_le_bytes(*oid),
         location: PathBuf::from(path),
     })

@@ -32,16 +32,7 @@ impl FromStr for TablespaceRemap {
     type Err = RemapError;
 
     fn from_str(text: &str) -> Result<TablespaceRemap, RemapError> {
-        let mut halves = vec![String::new()];
-        let mut chars = text.chars().peekable();
-        while let Some(character) = chars.next() {
-            match (character, halves.last_mut()) {
-                ('\\', Some(half)) if chars.next_if_eq(&'=').is_some() => half.push('='),
-                ('=', _) => halves.push(String::new()),
-                (other, Some(half)) => half.push(other),
-                (_, None) => {}
-            }
-        }
+        let halves = split_at_unescaped_equals(text);
         let [old, new] = halves.as_slice() else {
             return Err(RemapError::Separator);
         };
@@ -53,6 +44,22 @@ impl FromStr for TablespaceRemap {
             new: PathBuf::from(new),
         })
     }
+}
+
+/// Splits `text` at each `=`, and decodes `\=` to a literal one.
+fn split_at_unescaped_equals(text: &str) -> Vec<String> {
+    let mut fields = Vec::new();
+    let mut field = String::new();
+    let mut chars = text.chars().peekable();
+    while let Some(character) = chars.next() {
+        match character {
+            '\\' if chars.next_if_eq(&'=').is_some() => field.push('='),
+            '=' => fields.push(std::mem::take(&mut field)),
+            other => field.push(other),
+        }
+    }
+    fields.push(field);
+    fields
 }
 
 impl TablespaceRemap {
@@ -89,21 +96,19 @@ pub fn restored_sizes(chain: &[&BackupMetadata]) -> (u64, Vec<Tablespace>) {
         let outside = entry.tablespaces.iter().map(|tablespace| tablespace.bytes).sum();
         entry.source_bytes().saturating_sub(outside)
     };
-    let largest = |tablespace: &Tablespace| Tablespace {
-        bytes: chain
-            .iter()
-            .flat_map(|entry| &entry.tablespaces)
-            .filter(|other| other.oid == tablespace.oid)
-            .map(|other| other.bytes)
-            .max()
-            .unwrap_or(tablespace.bytes),
-        ..tablespace.clone()
-    };
-    let tablespaces = chain
+    let mut tablespaces = chain
         .last()
-        .map(|entry| entry.tablespaces.iter().map(largest).collect());
-    let data = chain.iter().map(data_dir_bytes).max();
-    (data.unwrap_or_default(), tablespaces.unwrap_or_default())
+        .map(|last| last.tablespaces.clone())
+        .unwrap_or_default();
+    for tablespace in &mut tablespaces {
+        for other in chain.iter().flat_map(|entry| &entry.tablespaces) {
+            if other.oid == tablespace.oid {
+                tablespace.bytes = tablespace.bytes.max(other.bytes);
+            }
+        }
+    }
+    let data_bytes = chain.iter().map(data_dir_bytes).max();
+    (data_bytes.unwrap_or_default(), tablespaces)
 }
 
 /// The original and the restored location of one tablespace.
@@ -228,7 +233,7 @@ fn first_conflicting_entry(path: &Path) -> Result<Option<String>, FileError> {
     };
     for entry in entries {
         let name = entry.map_err(failed)?.file_name().display().to_string();
-        if name != LOST_AND_FOUND && !SET_ASIDE_INFIXES.iter().any(|infix| name.contains(infix)) {
+        if name != LOST_AND_FOUND && !is_set_aside(&name) {
             return Ok(Some(name));
         }
     }
@@ -270,15 +275,21 @@ pub(super) fn check_creation(
     if is_temporary {
         return Err(TablespaceError::ReplayOutsideTemporary { oid, location });
     }
-    let entries = fs::read_dir(&location).into_iter().flatten().flatten();
-    let mut names = entries.map(|entry| entry.file_name().display().to_string());
-    let is_server_dir = |name: &String| {
-        name.starts_with("PG_") && !SET_ASIDE_INFIXES.iter().any(|infix| name.contains(infix))
-    };
-    match names.find(is_server_dir) {
+    match first_server_directory(&location) {
         Some(entry) => Err(TablespaceError::ReplayOverwrites { oid, location, entry }),
         None => Ok(()),
     }
+}
+
+/// Returns the name of a server's `PG_...` directory in `location`. An unreadable location has none.
+fn first_server_directory(location: &Path) -> Option<String> {
+    let entries = fs::read_dir(location).ok()?.flatten();
+    let mut names = entries.map(|entry| entry.file_name().display().to_string());
+    names.find(|name| name.starts_with("PG_") && !is_set_aside(name))
+}
+
+fn is_set_aside(name: &str) -> bool {
+    SET_ASIDE_INFIXES.iter().any(|infix| name.contains(infix))
 }
 
 /// The needed and free space on one file system of a restore.

@@ -4,6 +4,10 @@
 //! settings of `RetentionPolicy`: how many of the newest full backups to keep, how far back every point in time must
 //! stay restorable, and for how many days to keep one backup each. A pin is an operator's exemption from retention, and
 //! a restore drill is a test restore.
+//!
+//! A *chain* is a full backup with its incremental backups. A backup is *restorable* if its chain and the WAL that
+//! makes it consistent exist, and *reliable* if no verification or drill has found fault with its chain. The *current
+//! history* is the timeline that the cluster used last, with its ancestors up to their forks.
 
 use super::calendar::CalendarPeriod;
 use super::policy::RetentionPolicy;
@@ -54,7 +58,7 @@ pub enum KeepReason {
     Pinned(Option<i64>),
     /// A legal hold.
     Held,
-    /// No newer backup is complete and free of objections.
+    /// No newer backup is restorable, or no newer one in the current history is restorable and reliable.
     Newest,
     /// No newer backup has passed a restore drill.
     NewestProven,
@@ -240,15 +244,16 @@ impl<'a> Selector<'a> {
     }
 
     /// Keeps these backups regardless of the policy: the newest overall, the newest in the current timeline history,
-    /// the newest in that history that nothing speaks against, and the newest that passed a restore drill.
+    /// the newest reliable one in that history, and the newest that passed a restore drill.
     fn keep_newest(&mut self) {
         let newest = self.restorable.last().map(|entry| entry.id.clone());
         let newest_current = self.newest(|entry| self.is_in_current_history(entry));
         let proven = |entry: &BackupMetadata| self.input.proofs.iter().any(|proof| proof.backup == entry.id);
         let proven_current = self.newest(|entry| proven(entry) && self.is_in_current_history(entry));
         let newest_proven = proven_current.or_else(|| self.newest(proven));
-        let intact = self.newest(|entry| self.is_reliable(entry) && self.is_in_current_history(entry));
-        for id in newest.into_iter().chain(newest_current).chain(intact) {
+        let newest_reliable =
+            self.newest(|entry| self.is_reliable(entry) && self.is_in_current_history(entry));
+        for id in newest.into_iter().chain(newest_current).chain(newest_reliable) {
             self.keep(&id, KeepReason::Newest);
         }
         if let Some(id) = newest_proven {
@@ -266,10 +271,7 @@ impl<'a> Selector<'a> {
     /// history has `last` newer full backups.
     fn keep_last(&mut self, policy: &RetentionPolicy) {
         let Some(last) = policy.last else { return };
-        let fulls = self.restorable.iter().filter(|entry| entry.parent.is_none());
-        let current_fulls = fulls.filter(|entry| self.is_in_current_history(entry));
-        let mut ends_ms = Vec::from_iter(current_fulls.map(|entry| entry.ended_ms));
-        ends_ms.sort_unstable();
+        let ends_ms = self.end_times_of_current_fulls();
         let count_newer_fulls =
             |full: &BackupMetadata| ends_ms.len() - ends_ms.partition_point(|ms| *ms <= full.ended_ms);
         // The full backups of upgraded clusters are newer, so they use up part of `last`.
@@ -290,6 +292,15 @@ impl<'a> Selector<'a> {
         for entry in Vec::from_iter(kept.copied()) {
             self.keep(&entry.id, KeepReason::Last);
         }
+    }
+
+    /// Returns when each restorable full backup in the current history ended, in ascending order.
+    fn end_times_of_current_fulls(&self) -> Vec<i64> {
+        let fulls = self.restorable.iter().filter(|entry| entry.parent.is_none());
+        let current_fulls = fulls.filter(|entry| self.is_in_current_history(entry));
+        let mut ends_ms = Vec::from_iter(current_fulls.map(|entry| entry.ended_ms));
+        ends_ms.sort_unstable();
+        ends_ms
     }
 
     /// Applies `within`: keeps the backups that make every point in that period restorable.
@@ -313,17 +324,22 @@ impl<'a> Selector<'a> {
         {
             return;
         }
-        // The start of the period is restored from the last backup before it. Keep that backup for each timeline that
-        // was active in the period.
+        self.keep_period_start(period_start_ms);
+    }
+
+    /// Returns whether `timeline` is the current one, or has a segment that was archived at or after `since_ms`.
+    fn was_active_since(&self, timeline: TimelineId, since_ms: i64) -> bool {
+        let archive_times = &self.input.inventory.written_ms;
+        let mut on_timeline = archive_times.range((timeline, 0)..=(timeline, u64::MAX));
+        Some(timeline) == self.current || on_timeline.any(|(_, ms)| *ms >= since_ms)
+    }
+
+    /// Keeps the backups from which the start of the `within` period is restored: for each timeline that was active in
+    /// the period, the last backup before it, and the last reliable one.
+    fn keep_period_start(&mut self, period_start_ms: i64) {
         let inventory = self.input.inventory;
-        let last_archived_ms = |timeline: TimelineId| {
-            let times = inventory.written_ms.range((timeline, 0)..=(timeline, u64::MAX));
-            times.map(|(_, ms)| *ms).max()
-        };
         for timeline in inventory.timelines() {
-            let active = Some(timeline) == self.current
-                || last_archived_ms(timeline).is_some_and(|ms| ms >= period_start_ms);
-            if !active {
+            if !self.was_active_since(timeline, period_start_ms) {
                 continue;
             }
             let precedes = |entry: &BackupMetadata| {
@@ -487,41 +503,58 @@ fn unneeded_wal_before(horizon_ms: i64, needed: &[SegmentRange], inventory: &Inv
     expired_wal
 }
 
+/// Backups, grouped by the timelines on which they start and end.
+type BackupGroups<'a> = BTreeMap<(TimelineId, TimelineId), Vec<&'a BackupMetadata>>;
+
 /// Returns the WAL that a recovery from any of `backups` can replay, on every timeline that it can reach.
 fn reachable_wal(backups: &[&BackupMetadata], inventory: &Inventory) -> Vec<SegmentRange> {
-    // A backup reaches nothing more than one of the same timelines that starts and stops no later.
-    let mut groups: BTreeMap<(TimelineId, TimelineId), Vec<&BackupMetadata>> = BTreeMap::new();
-    for backup in backups {
-        let group = groups
-            .entry((backup.start_timeline(inventory), backup.timeline))
-            .or_default();
-        if !group
-            .iter()
-            .any(|it| it.start <= backup.start && it.stop <= backup.stop)
-        {
-            group.push(backup);
-        }
-    }
+    let groups = group_earliest_backups(backups, inventory);
     let mut targets = inventory.timelines();
     targets.extend(backups.iter().map(|it| it.timeline));
     let mut reachable = Vec::new();
     for target in targets {
-        // The first segment that is known to be replayed on each timeline. From there on, the path to `target` is known.
-        let mut known: BTreeMap<TimelineId, u64> = BTreeMap::new();
-        for ((start_timeline, _), group) in &groups {
-            for backup in group {
-                let first = inventory.segment_number(backup.start);
-                let is_known = known.get(start_timeline).is_some_and(|it| *it <= first);
-                if is_known || !backup.can_reach(inventory, target) {
-                    continue;
-                }
-                let ranges = inventory.recovery_ranges(*start_timeline, backup.start, target);
-                for range in ranges.into_iter().flatten() {
-                    known.insert(range.timeline, range.first);
-                    reachable.push(range);
-                }
+        reachable.extend(wal_leading_to(target, &groups, inventory));
+    }
+    reachable
+}
+
+/// Groups `backups` by their timelines. To save work, omits a backup if its group has one that starts and stops no
+/// later, because that one reaches all the same WAL.
+fn group_earliest_backups<'a>(backups: &[&'a BackupMetadata], inventory: &Inventory) -> BackupGroups<'a> {
+    let mut groups: BackupGroups<'a> = BTreeMap::new();
+    for &backup in backups {
+        let timelines = (backup.start_timeline(inventory), backup.timeline);
+        let group = groups.entry(timelines).or_default();
+        let is_redundant = group
+            .iter()
+            .any(|it| it.start <= backup.start && it.stop <= backup.stop);
+        if !is_redundant {
+            group.push(backup);
+        }
+    }
+    groups
+}
+
+/// Returns the WAL that recoveries from the backups in `groups` replay on their way to the timeline `target`.
+fn wal_leading_to(target: TimelineId, groups: &BackupGroups<'_>, inventory: &Inventory) -> Vec<SegmentRange> {
+    let mut replayed = Vec::new();
+    // For each timeline, the segment from which `replayed` already has the whole path to `target`.
+    let mut covered_from: BTreeMap<TimelineId, u64> = BTreeMap::new();
+    for ((start_timeline, _), group) in groups {
+        for backup in group {
+            let first_segment = inventory.segment_number(backup.start);
+            let is_covered = covered_from
+                .get(start_timeline)
+                .is_some_and(|from| *from <= first_segment);
+            if is_covered || !backup.can_reach(inventory, target) {
+                continue;
+            }
+            let ranges = inventory.recovery_ranges(*start_timeline, backup.start, target);
+            for range in ranges.unwrap_or_default() {
+                covered_from.insert(range.timeline, range.first);
+                replayed.push(range);
             }
         }
     }
-    reachable
+    replayed
 }

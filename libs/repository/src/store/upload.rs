@@ -1,4 +1,7 @@
-//! One attempt to write an object, with a timeout that grows with the uploads that share the link.
+//! Makes one attempt to write an object to a directory or a bucket.
+//!
+//! The timeout grows with the object's size. Uploads to buckets share the network link, so their timeout also grows
+//! with the size of all other uploads of this process.
 
 use super::io_timeout::IoTimeoutError;
 use super::permissions::InheritedPermissions;
@@ -20,6 +23,12 @@ const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 /// The size of all running uploads of this process.
 static UPLOADING_BYTES: AtomicU64 = AtomicU64::new(0);
 
+/// How often the timeout of a running upload is recomputed.
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// An urgent upload's timeout allows for at most this multiple of its own size.
+const URGENT_SIZE_FACTOR: u64 = 4;
+
+/// Counts this many bytes in `UPLOADING_BYTES` until it is dropped.
 struct Upload(u64);
 
 impl Upload {
@@ -55,10 +64,13 @@ impl Store {
         if !self.remote {
             return self.with_timeout(self.timeout_for(bytes), action, key, put).await;
         }
-        let (_upload, begun) = (Upload::begin(bytes), Instant::now());
-        let (mut put, mut limit) = (std::pin::pin!(put), self.timeout);
+        let _upload = Upload::begin(bytes);
+        let begun = Instant::now();
+        let mut put = std::pin::pin!(put);
+        // The limit never shrinks, because uploads that have ended may already have slowed this one.
+        let mut limit = self.timeout;
         loop {
-            if let Ok(result) = tokio::time::timeout(Duration::from_secs(1), &mut put).await {
+            if let Ok(result) = tokio::time::timeout(TIMEOUT_CHECK_INTERVAL, &mut put).await {
                 return Ok(result);
             }
             limit = limit.max(self.timeout_on_shared_link(bytes));
@@ -81,15 +93,18 @@ impl Store {
     /// Returns the timeout of an upload of `own_bytes`, given the uploads that are running now.
     fn timeout_on_shared_link(&self, own_bytes: u64) -> Duration {
         let all_bytes = UPLOADING_BYTES.load(Ordering::Relaxed);
-        // Archiving must not wait for a lost reply for as long as all parts of a backup may take.
-        if self.retry_time <= BRIEF_RETRY_TIME {
-            return self.timeout_for(all_bytes.min(own_bytes.saturating_mul(4)));
+        // WAL archiving uses brief retries. It must not wait for a lost reply for as long as a backup's uploads may
+        // take.
+        let is_urgent = self.retry_time <= BRIEF_RETRY_TIME;
+        if is_urgent {
+            return self.timeout_for(all_bytes.min(own_bytes.saturating_mul(URGENT_SIZE_FACTOR)));
         }
         self.timeout_for(all_bytes)
     }
 }
 
-/// Writes an object, and applies the `inherited` permissions to it and to its new parent directories.
+/// Writes an object. With `inherited`, the object and its new parent directories get the owner and mode of the
+/// repository's existing files.
 async fn write_object(
     writer: Arc<dyn ObjectStore>,
     path: Path,
@@ -97,6 +112,7 @@ async fn write_object(
     mode: PutMode,
     inherited: Option<Arc<InheritedPermissions>>,
 ) -> object_store::Result<()> {
+    // Count the parent directories beforehand, so that only those which the write creates are changed.
     let existing_parents = match inherited.clone() {
         Some(inherited) => {
             let key = path.clone();

@@ -141,7 +141,7 @@ pub async fn verify(
     backup: Option<&str>,
     progress: impl FnMut(u64, u64),
 ) -> Result<VerifyReport, Error> {
-    // The metadata comes before the listing, so that the objects of a backup that has just finished are in that.
+    // Read the metadata before listing the objects, so that the listing has all objects of every finished backup.
     let mut findings = Findings::default();
     let backups = read_metadata(repository, incarnation, &mut findings).await?;
     // From here on, unencrypted objects are read too. `plaintext::find` reports them.
@@ -149,6 +149,7 @@ pub async fn verify(
     let archived = read_inventory(repository, incarnation, &backups, &mut findings).await?;
     let selected = select_backups(&backups, backup)?;
     let wal = match (archived, backup) {
+        // A history file is damaged, so gaps cannot be determined.
         (None, _) => WalSurvey::default(),
         (Some(archived), None) => WalSurvey::of_archive(incarnation, archived, &selected, &mut findings),
         (Some(archived), Some(_)) => WalSurvey::of_chain(incarnation, archived, &selected, &mut findings),
@@ -288,6 +289,7 @@ async fn read_metadata(
     let inspector = &repository.for_inspection();
     for id in repository.store.list_dirs(&incarnation.backups()).await? {
         let key = incarnation.backup(&id);
+        // An outline is the metadata without its part list. Unencrypted metadata is read too, and is reported later.
         let read = match read_outline(repository, incarnation, id.clone(), Duration::ZERO).await {
             Err(error) if error.is_unencrypted() => {
                 read_outline(inspector, incarnation, id.clone(), Duration::ZERO).await
@@ -301,10 +303,7 @@ async fn read_metadata(
                 DefectKind::Misnamed,
                 format!("object contains the metadata of backup \"{}\"", entry.id),
             ),
-            Err(error)
-                if matches!(error, Error::Key { .. } | Error::Damaged { .. })
-                    || error.is_in_cold_storage() =>
-            {
+            Err(error) if concerns_only_the_object(&error) => {
                 if let Some((defect, why)) =
                     reading::classify_error(inspector, incarnation, &key, error).await?
                 {
@@ -323,6 +322,11 @@ async fn read_metadata(
     }
     entries.sort_by(|a, b| (a.ended_ms, &a.id).cmp(&(b.ended_ms, &b.id)));
     Ok(entries)
+}
+
+/// Returns whether a read error is a finding about one object, rather than a failure of the verification.
+fn concerns_only_the_object(error: &Error) -> bool {
+    matches!(error, Error::Key { .. } | Error::Damaged { .. }) || error.is_in_cold_storage()
 }
 
 /// Returns `None` after damage, because gaps cannot be determined without the timeline histories.
@@ -351,23 +355,30 @@ async fn settled_inventory(
 ) -> Result<Inventory, Error> {
     loop {
         let mut archived = inventory(repository, incarnation).await?;
-        // Those segments are read again.
+        // The segments that are marked as damaged are verified again, so they do not count as gaps.
         archived.damaged.clear();
-        #[allow(clippy::disallowed_methods, reason = "a wrong clock only changes the wait")]
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let now_ms = now.as_millis() as i64;
-        let recent = backups
-            .iter()
-            .filter(|it| it.ended_ms.abs_diff(now_ms) < WAL_GRACE_MS);
-        let mut required = recent.flat_map(|it| it.required_wal(&archived));
-        let is_in_flight = |gap| archived.may_be_in_flight(&gap, now_ms, repository.upload_time());
-        if required.all(|span| archived.missing_ranges(span).is_empty())
-            && !archived.wal_gaps().into_iter().any(is_in_flight)
-        {
+        if !expects_more_wal(&archived, backups, repository.upload_time()) {
             return Ok(archived);
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
+}
+
+/// Returns whether a backup that has just ended still lacks WAL, or a gap may be an upload in flight.
+fn expects_more_wal(archived: &Inventory, backups: &[BackupMetadata], upload_time: Duration) -> bool {
+    #[allow(clippy::disallowed_methods, reason = "a wrong clock only changes the wait")]
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now_ms = now.as_millis() as i64;
+    let awaits_wal = |backup: &BackupMetadata| {
+        let has_just_ended = backup.ended_ms.abs_diff(now_ms) < WAL_GRACE_MS;
+        has_just_ended && !backup.missing_wal(archived).is_empty()
+    };
+    if backups.iter().any(awaits_wal) {
+        return true;
+    }
+    let gaps = archived.wal_gaps();
+    gaps.iter()
+        .any(|gap| archived.may_be_in_flight(gap, now_ms, upload_time))
 }
 
 /// Reports missing objects that the metadata lists, and incremental backups with a missing ancestor.

@@ -1,4 +1,8 @@
 //! Verifies the data page checksums in a base backup.
+//!
+//! The pages arrive either from a tar archive, in pieces of any size (`begin` and `content`), or as whole blocks from
+//! an incremental backup (`blocks`). Every page is checked as if the server had data checksums, because the control
+//! file, which shows whether it has, may come last. `finish` discards the failures if it has none.
 
 use crate::backup::control_file::ControlCheck;
 use crate::backup::tar::Entry;
@@ -9,6 +13,9 @@ use std::ops::Range;
 
 /// The maximum number of bad pages listed per backup.
 const MAX_REPORTED_PAGES: usize = 20;
+
+/// The position of `pd_checksum` in a page.
+const CHECKSUM_FIELD: Range<usize> = 8..10;
 
 /// Checks the pages of an archive as it is parsed.
 #[derive(Debug, Default)]
@@ -21,6 +28,7 @@ pub(super) struct PageChecker {
     next_block: u32,
     /// The content of `pg_control`. It may come last in the archive, so `finish` decides whether checksums are enabled.
     control: Vec<u8>,
+    /// The number of valid pages that have a checksum.
     checked_pages: u64,
     /// Descriptions of the first pages with an incorrect checksum.
     bad: Vec<String>,
@@ -73,6 +81,7 @@ impl PageChecker {
             self.page.extend_from_slice(chunk);
             piece = rest;
             if self.page.len() == PAGE_SIZE {
+                // Take the buffer out to borrow `self`, and put it back to keep its capacity.
                 let page = std::mem::take(&mut self.page);
                 self.check_page(&entry.path, &page);
                 self.page = page;
@@ -98,8 +107,10 @@ impl PageChecker {
         let block_number = self.next_block;
         self.next_block = self.next_block.wrapping_add(1);
         if PageCheck::Checksum.passes(page, block_number) {
-            self.checked_pages += u64::from(page[8..10] != [0, 0]);
-        } else if !(self.wal.contains(&lsn(page)) && PageCheck::Header.passes(page, block_number)) {
+            // An unused page consists of zeros, and passes without a checksum.
+            let has_checksum = page[CHECKSUM_FIELD] != [0, 0];
+            self.checked_pages += u64::from(has_checksum);
+        } else if !self.may_be_torn(page, block_number) {
             self.bad_count += 1;
             if self.bad.len() < MAX_REPORTED_PAGES {
                 self.bad
@@ -108,21 +119,30 @@ impl PageChecker {
         }
     }
 
+    /// Returns whether the page changed during the backup, so that WAL replay overwrites it.
+    fn may_be_torn(&self, page: &[u8], block_number: u32) -> bool {
+        self.wal.contains(&lsn(page)) && PageCheck::Header.passes(page, block_number)
+    }
+
     pub(super) fn has_torn_control_file(&self) -> bool {
         ControlCheck::of(&self.control) == ControlCheck::Torn
     }
 
-    pub(super) fn finish(self) -> PageCheckResult {
+    /// Returns whether the control file shows data checksums and the default page size.
+    fn server_has_checksums(&self) -> bool {
         let u32_at = |at: usize| {
             let bytes = self.control.get(at..at + 4)?;
             Some(u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]))
         };
-        let layout = u32_at(ControlLayout::VERSION).and_then(ControlLayout::of);
-        let has_checksums = layout.is_some_and(|layout| {
-            u32_at(layout.data_page_size) == Some(8192)
-                && u32_at(layout.checksum_version).is_some_and(|it| it != 0)
-        });
-        match (has_checksums, self.bad_count) {
+        let Some(layout) = u32_at(ControlLayout::VERSION).and_then(ControlLayout::of) else {
+            return false;
+        };
+        let has_default_page_size = u32_at(layout.data_page_size) == Some(PAGE_SIZE as u32);
+        has_default_page_size && u32_at(layout.checksum_version).is_some_and(|version| version != 0)
+    }
+
+    pub(super) fn finish(self) -> PageCheckResult {
+        match (self.server_has_checksums(), self.bad_count) {
             (false, _) => PageCheckResult::NoChecksums,
             (true, 0) => PageCheckResult::Valid(self.checked_pages),
             (true, count) => PageCheckResult::Invalid(self.bad, count),

@@ -29,7 +29,8 @@ pub struct Inventory {
     pub damaged: BTreeMap<(TimelineId, u64), Option<Lsn>>,
     /// The archived timeline histories.
     pub histories: BTreeMap<TimelineId, TimelineHistory>,
-    /// The mark in each of those files.
+    /// The comment (*mark*) by which each history file identifies the promotion that started its timeline, if it has
+    /// one.
     pub marks: TimelineMarks,
     /// When each segment was archived, in Unix milliseconds by the store's clock.
     pub written_ms: BTreeMap<(TimelineId, u64), i64>,
@@ -100,14 +101,19 @@ impl SegmentRange {
     /// Joins the ranges that overlap or adjoin, and sorts them.
     pub(crate) fn merge(mut ranges: Vec<SegmentRange>) -> Vec<SegmentRange> {
         ranges.sort_unstable_by_key(|it| (it.timeline, it.first));
-        ranges.dedup_by(|next, range| {
-            let joins = next.timeline == range.timeline && next.first <= range.last.saturating_add(1);
-            if joins {
-                range.last = range.last.max(next.last);
+        let mut merged: Vec<SegmentRange> = Vec::new();
+        for range in ranges {
+            match merged.last_mut() {
+                Some(previous)
+                    if previous.timeline == range.timeline
+                        && range.first <= previous.last.saturating_add(1) =>
+                {
+                    previous.last = previous.last.max(range.last);
+                }
+                _ => merged.push(range),
             }
-            joins
-        });
-        ranges
+        }
+        merged
     }
 
     #[must_use]
@@ -219,38 +225,41 @@ impl Inventory {
             .collect()
     }
 
-    /// Returns the gaps of `wal_gaps` as ranges of segment numbers. On each timeline, it finds the first and the last
-    /// segment that should exist, and reports those in between that are neither archived nor expired.
+    /// Returns the gaps of `wal_gaps` as ranges of segment numbers: the segments that should exist, but are neither
+    /// archived nor expired.
     pub(crate) fn unexpected_missing_ranges(&self) -> Vec<SegmentRange> {
         let mut unexpected = Vec::new();
         for timeline in self.timelines() {
-            let archived = self.segments.get(&timeline);
-            // If a later timeline forked from this one, all segments before the fork must exist.
-            let last_segments_before_forks = self
-                .histories
-                .values()
-                .filter_map(parent_fork)
-                .filter(|(parent_timeline, _)| *parent_timeline == timeline)
-                .filter_map(|(_, end)| self.segment_number(end).checked_sub(1));
-            let last = last_segments_before_forks
-                .chain(archived.and_then(SegmentSet::last))
-                .max();
-            // A timeline starts where it forks from its parent or, without a history, at its oldest archived segment.
-            let fork = self.histories.get(&timeline).and_then(parent_fork);
-            let first = match fork {
-                Some((_, at)) => Some(self.segment_number(at)),
-                None => archived.and_then(SegmentSet::first),
+            let Some(expected) = self.expected_range(timeline) else {
+                continue;
             };
-            if let (Some(first), Some(last)) = (first, last) {
-                let gaps = self.missing_ranges(SegmentRange {
-                    timeline,
-                    first,
-                    last,
-                });
-                unexpected.extend(gaps.into_iter().flat_map(|gap| gap.without(&self.expired)));
+            for gap in self.missing_ranges(expected) {
+                unexpected.extend(gap.without(&self.expired));
             }
         }
         unexpected
+    }
+
+    /// Returns the range from the first to the last segment that `timeline` should have, if both are known.
+    fn expected_range(&self, timeline: TimelineId) -> Option<SegmentRange> {
+        let archived = self.segments.get(&timeline);
+        // A timeline starts where it forks from its parent or, without a history, at its oldest archived segment.
+        let first = match self.histories.get(&timeline).and_then(parent_fork) {
+            Some((_, fork)) => self.segment_number(fork),
+            None => archived.and_then(SegmentSet::first)?,
+        };
+        // If a later timeline forked from this one, all segments before the fork must exist.
+        let mut last = archived.and_then(SegmentSet::last);
+        for (parent, fork) in self.histories.values().filter_map(parent_fork) {
+            if parent == timeline {
+                last = last.max(self.segment_number(fork).checked_sub(1));
+            }
+        }
+        Some(SegmentRange {
+            timeline,
+            first,
+            last: last?,
+        })
     }
 
     /// Returns the gaps within `span`, including segments that retention has deleted.
@@ -263,38 +272,58 @@ impl Inventory {
 
     /// Returns the parts of `span` that are not archived, for whatever reason.
     pub(crate) fn missing_ranges(&self, span: SegmentRange) -> Vec<SegmentRange> {
-        let (mut gaps, mut expected) = (Vec::new(), span.first);
-        // An imaginary segment just after `span` closes a gap at its end.
-        let after = span.last.saturating_add(1);
-        let usable = self.usable_ranges(span).into_iter().map(|it| (it.first, it.last));
-        for (first, last) in usable.chain([(after, after)]) {
-            gaps.extend((first > expected).then(|| SegmentRange {
-                first: expected,
-                last: first - 1,
+        let mut gaps = Vec::new();
+        // The first segment that is not accounted for yet.
+        let mut next = span.first;
+        for usable in self.usable_ranges(span) {
+            if next < usable.first {
+                gaps.push(SegmentRange {
+                    first: next,
+                    last: usable.first - 1,
+                    ..span
+                });
+            }
+            next = usable.last.saturating_add(1);
+        }
+        let end = span.last.saturating_add(1);
+        if next < end {
+            gaps.push(SegmentRange {
+                first: next,
+                last: end - 1,
                 ..span
-            }));
-            expected = last.saturating_add(1);
+            });
         }
         gaps
     }
 
     /// Returns the parts of `span` that are archived, and not known to be damaged.
     fn usable_ranges(&self, span: SegmentRange) -> Vec<SegmentRange> {
-        let range = |first, last| SegmentRange { first, last, ..span };
-        let runs = self.segments.get(&span.timeline).into_iter();
+        let Some(archived) = self.segments.get(&span.timeline) else {
+            return Vec::new();
+        };
         let mut usable = Vec::new();
-        for run in runs.flat_map(|archived| archived.runs(span.first..=span.last)) {
+        // A run consists of consecutive archived segments. Split each at its damaged ones.
+        for run in archived.runs(span.first..=span.last) {
             let (mut first, last) = run.into_inner();
-            for ((_, damaged), _) in self.damaged.range((span.timeline, first)..=(span.timeline, last)) {
-                usable.extend((first < *damaged).then(|| range(first, damaged - 1)));
+            for (&(_, damaged), _) in self.damaged.range((span.timeline, first)..=(span.timeline, last)) {
+                if first < damaged {
+                    usable.push(SegmentRange {
+                        first,
+                        last: damaged - 1,
+                        ..span
+                    });
+                }
                 first = damaged + 1;
             }
-            usable.extend((first <= last).then(|| range(first, last)));
+            if first <= last {
+                usable.push(SegmentRange { first, last, ..span });
+            }
         }
         usable
     }
 
-    /// Returns the last segment up to which no gap follows segment `first`, if that is usable itself.
+    /// Returns the last of the consecutive, undamaged segments that begin with `first`. Returns `None` if `first`
+    /// itself is missing or damaged.
     pub(crate) fn end_of_run(&self, timeline: TimelineId, first: u64) -> Option<u64> {
         let run = self.segments.get(&timeline)?.runs(first..=u64::MAX).next();
         let last = *run.filter(|run| *run.start() == first)?.end();
@@ -397,14 +426,15 @@ impl Inventory {
     /// copy of that segment, which is valid up to the fork. Returns the child timeline and the fork LSN.
     #[must_use]
     pub fn fork_segment_copy(&self, timeline: TimelineId, number: u64) -> Option<(TimelineId, Lsn)> {
+        if self.has(timeline, number) {
+            return None;
+        }
         // Among the timelines that fork in this segment and have archived their copy of it, choose the latest fork.
-        let later = self.histories.values().filter(|later| later.timeline != timeline);
-        let forks = later.filter_map(|later| Some((later.timeline, later.end_of(timeline)?)));
-        let forks =
-            forks.filter(|(later, end)| self.segment_number(*end) == number && self.has(*later, number));
+        let others = self.histories.values().filter(|other| other.timeline != timeline);
+        let forks = others.filter_map(|child| Some((child.timeline, child.end_of(timeline)?)));
         forks
-            .filter(|_| !self.has(timeline, number))
-            .max_by_key(|(_, end)| *end)
+            .filter(|(child, fork)| self.segment_number(*fork) == number && self.has(*child, number))
+            .max_by_key(|(_, fork)| *fork)
     }
 
     /// Finds a substitute for the unarchived first segment of `timeline`. After an in-place restore, its parent has archived
@@ -414,15 +444,16 @@ impl Inventory {
         timeline: TimelineId,
         number: u64,
     ) -> Option<(TimelineId, Lsn)> {
-        let forks = self
-            .histories
-            .get(&timeline)?
-            .switches
-            .iter()
-            .map(|it| (it.timeline, it.end));
-        let mut within = forks
-            .filter(|(_, end)| self.segment_number(*end) == number && end.0 > number * self.segment_bytes);
-        within.rfind(|(parent, _)| self.has(*parent, number))
+        let segment_start = number * self.segment_bytes;
+        for switch in self.histories.get(&timeline)?.switches.iter().rev() {
+            // After a fork at the very start of the segment, the parent's copy would have nothing of use.
+            let forks_within_segment =
+                self.segment_number(switch.end) == number && switch.end.0 > segment_start;
+            if forks_within_segment && self.has(switch.timeline, number) {
+                return Some((switch.timeline, switch.end));
+            }
+        }
+        None
     }
 
     /// Returns the last segment of `spans` before the first gap, or `None` if the first segment is missing.

@@ -2,8 +2,8 @@
 //! archive.
 //!
 //! The archive of an incarnation (one cluster name and system identifier) has one directory per timeline and 4 GiB of
-//! WAL. Such a directory's number, called `log`, is the upper 32 bits of its LSNs, so `lsn >> 32` is the directory of
-//! an LSN and `log << 32` is a directory's first LSN.
+//! WAL. Such a directory's number, called `log`, is the upper 32 bits of its LSNs, as in the middle
+//! eight digits of a segment's name.
 //!
 //! Each function starts from an inventory without segments, called `partial`, and adds only the directories that it
 //! needs.
@@ -15,7 +15,7 @@ use crate::repository::Repository;
 use crate::wal::inventory::{Inventory, SegmentRange, inventory, without_segments};
 use crate::wal::wal_name::Segment;
 use futures::{StreamExt, TryStreamExt, stream};
-use pg_formats::TimelineId;
+use pg_formats::{Lsn, TimelineId};
 use std::collections::{BTreeSet, VecDeque};
 
 /// The number of concurrent requests.
@@ -64,7 +64,7 @@ pub async fn inventory_from(
 ) -> Result<Inventory, Error> {
     let mut partial = without_segments(repository, incarnation, backup.segment_bytes).await?;
     let mut directories = directories(repository, incarnation).await?;
-    directories.retain(|(_, log)| *log >= backup.start.0 >> 32);
+    directories.retain(|(_, log)| *log >= log_of(backup.start));
     partial
         .add_directories(repository, incarnation, directories)
         .await?;
@@ -73,6 +73,11 @@ pub async fn inventory_from(
 
 /// A directory with 4 GiB of WAL, identified by its timeline and the upper 32 bits of its LSNs.
 type WalDirectory = (TimelineId, u64);
+
+/// Returns the number of the directory that holds the WAL at `lsn`.
+fn log_of(lsn: Lsn) -> u64 {
+    lsn.0 >> 32
+}
 
 /// Lists the WAL directories that exist, without their content.
 async fn directories(
@@ -162,8 +167,8 @@ impl UnlistedDirectories {
 
     /// Whether the segment may exist although the inventory `partial` does not have it.
     pub(crate) fn may_have(&self, partial: &Inventory, timeline: TimelineId, number: u64) -> bool {
-        self.0
-            .contains(&(timeline, number.saturating_mul(partial.segment_bytes) >> 32))
+        let start = Lsn(number.saturating_mul(partial.segment_bytes));
+        self.0.contains(&(timeline, log_of(start)))
     }
 }
 
@@ -198,14 +203,10 @@ impl GapSearch {
             .drain(..self.complete.len().min(Self::REFRESH_BATCH));
         // Assume that the cached directories still have all their segments, and list only the others.
         let cached: BTreeSet<WalDirectory> = self.complete.iter().copied().collect();
-        // The numbers of all segments that belong in the directory `log`.
-        let numbers = |log: u64| (log << 32) / segment_bytes..=((log + 1) << 32) / segment_bytes - 1;
-        for (timeline, log) in &cached {
-            partial
-                .segments
-                .entry(*timeline)
-                .or_default()
-                .insert_range(numbers(*log));
+        for directory in &cached {
+            let span = partial.segment_range_of(*directory);
+            let archived = partial.segments.entry(span.timeline).or_default();
+            archived.insert_range(span.first..=span.last);
         }
         let to_list: Vec<WalDirectory> = all.difference(&cached).copied().collect();
         // Drop the sizes and times before each batch, so that they do not accumulate for the whole archive.
@@ -216,12 +217,11 @@ impl GapSearch {
                 .add_directories(repository, incarnation, batch.to_vec())
                 .await?;
         }
-        // Cache the listed directories that have all their segments.
-        self.complete
-            .extend(to_list.into_iter().filter(|(timeline, log)| {
-                let archived = partial.segments.get(timeline);
-                archived.is_some_and(|archived| archived.runs(numbers(*log)).eq([numbers(*log)]))
-            }));
+        for directory in to_list {
+            if partial.has_all_segments_in(directory) {
+                self.complete.push_back(directory);
+            }
+        }
         Ok(partial)
     }
 }
@@ -249,6 +249,16 @@ impl Inventory {
         }
     }
 
+    fn has_all_segments_in(&self, directory: WalDirectory) -> bool {
+        let span = self.segment_range_of(directory);
+        let Some(archived) = self.segments.get(&span.timeline) else {
+            return false;
+        };
+        // `runs` yields the ranges of consecutive segments.
+        let first_run = archived.runs(span.first..=span.last).next();
+        first_run == Some(span.first..=span.last)
+    }
+
     fn has_segment_in(&self, directory: WalDirectory) -> bool {
         let span = self.segment_range_of(directory);
         let numbers = self.segments.get(&span.timeline);
@@ -271,7 +281,7 @@ impl Inventory {
         timelines.extend([start_timeline, backup.timeline]);
         timelines.sort();
         timelines.dedup();
-        let logs = backup.start.0 >> 32..=backup.stop.0 >> 32;
+        let logs = log_of(backup.start)..=log_of(backup.stop);
         timelines
             .iter()
             .flat_map(|timeline| logs.clone().map(|log| (*timeline, log)))

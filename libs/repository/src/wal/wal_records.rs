@@ -124,6 +124,19 @@ pub(crate) fn changed_relation(record: &[u8], server_version: u32) -> Option<Rel
     })
 }
 
+/// The fields of a page's header that the reader needs.
+struct PageHeader {
+    flags: u16,
+    /// The remaining length of the record that continues on this page.
+    continuation_bytes: usize,
+}
+
+/// The bytes that were kept while advancing over a record.
+struct Consumed {
+    bytes: Vec<u8>,
+    is_abandoned: bool,
+}
+
 /// Reads the records of a segment in order.
 pub(crate) struct RecordReader<'a> {
     bytes: &'a [u8],
@@ -151,18 +164,18 @@ impl<'a> RecordReader<'a> {
         }
     }
 
-    /// Returns the flags of the page at offset `at`, and the remaining length of the record that continues on it.
-    fn page_flags(&self, at: usize) -> (u16, usize) {
+    /// Reads the header of the page at offset `at`. Beyond the content, its fields are zero.
+    fn page_header(&self, at: usize) -> PageHeader {
         let header = self
             .bytes
             .get(at..at + SHORT_HEADER_BYTES)
             .unwrap_or(&[0; SHORT_HEADER_BYTES]);
         // `xlp_info`, the flags, is at byte 2 of the header, and `xlp_rem_len` at byte 16.
         let remaining_length = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
-        (
-            u16::from_le_bytes([header[2], header[3]]),
-            usize::try_from(remaining_length).unwrap_or(usize::MAX),
-        )
+        PageHeader {
+            flags: u16::from_le_bytes([header[2], header[3]]),
+            continuation_bytes: usize::try_from(remaining_length).unwrap_or(usize::MAX),
+        }
     }
 
     /// Skips the page header, if positioned at one. Returns `false` if that page does not continue a record.
@@ -170,7 +183,7 @@ impl<'a> RecordReader<'a> {
         if !self.offset.is_multiple_of(self.page_bytes) {
             return true;
         }
-        let (page_flags, _) = self.page_flags(self.offset);
+        let page_flags = self.page_header(self.offset).flags;
         self.offset += if page_flags & LONG_HEADER != 0 {
             LONG_HEADER_BYTES
         } else {
@@ -180,18 +193,22 @@ impl<'a> RecordReader<'a> {
     }
 
     /// Advances over `length` bytes of one record, skipping page headers and stopping at the end of the segment.
-    /// Returns at most the first `limit` of them, and whether the record is intact rather than abandoned.
-    fn consume_record_bytes(&mut self, length: usize, limit: usize) -> (Vec<u8>, bool) {
+    /// Keeps at most the first `limit` of them.
+    fn consume_record_bytes(&mut self, length: usize, limit: usize) -> Consumed {
         let mut taken = Vec::new();
         let mut remaining = length;
         while remaining > 0 && self.offset < self.bytes.len() {
             // At a page boundary in the middle of the record, the new page must be marked as its continuation.
             let expects_continuation = self.offset.is_multiple_of(self.page_bytes) && remaining < length;
             let page_start = self.offset;
-            if !self.skip_page_header() && expects_continuation {
+            let is_continuation = self.skip_page_header();
+            if expects_continuation && !is_continuation {
                 // The server crashed within the record, and wrote another one over its remainder.
                 self.offset = page_start;
-                return (taken, false);
+                return Consumed {
+                    bytes: taken,
+                    is_abandoned: true,
+                };
             }
             // Advance to the end of the record or of this page, but keep only the bytes that fit within `limit`.
             let page_end = (self.offset / self.page_bytes + 1) * self.page_bytes;
@@ -208,7 +225,10 @@ impl<'a> RecordReader<'a> {
                 break;
             }
         }
-        (taken, true)
+        Consumed {
+            bytes: taken,
+            is_abandoned: false,
+        }
     }
 
     /// Advances past the continuation of the previous segment's last record, and returns its bytes. They are
@@ -217,13 +237,13 @@ impl<'a> RecordReader<'a> {
         if self.offset >= self.bytes.len() {
             return Vec::new();
         }
-        let (page_flags, length) = self.page_flags(0);
-        if page_flags & FIRST_IS_CONTRECORD == 0 {
+        let header = self.page_header(0);
+        if header.flags & FIRST_IS_CONTRECORD == 0 {
             return Vec::new();
         }
         self.offset = LONG_HEADER_BYTES;
-        let (rest, _) = self.consume_record_bytes(length, length);
-        rest
+        let length = header.continuation_bytes;
+        self.consume_record_bytes(length, length).bytes
     }
 
     /// Returns the next record, skipping any that the server abandoned in a crash. Call `leading_continuation` first.
@@ -242,23 +262,35 @@ impl<'a> RecordReader<'a> {
             if length < RECORD_HEADER_BYTES {
                 return None;
             }
-            let at = self.offset;
-            let mut limit = length.min(RECORD_MAX);
-            let (mut bytes, is_intact) = self.consume_record_bytes(length, limit);
-            // The ID of a prepared transaction is near the end of its record.
-            if length > limit && super::transaction_records::ends_prepared(&bytes) {
-                (self.offset, limit) = (at, length);
-                bytes = self.consume_record_bytes(length, limit).0;
-            }
-            if is_intact {
-                let is_truncated = bytes.len() < limit;
-                return Some(Record {
-                    offset: at,
-                    bytes,
-                    is_truncated,
-                });
+            if let Some(record) = self.read_record(length) {
+                return Some(record);
             }
         }
+    }
+
+    /// Advances over the record of `length` bytes that starts at the current offset. Returns `None` if it was
+    /// abandoned.
+    fn read_record(&mut self, length: usize) -> Option<Record> {
+        let start = self.offset;
+        let mut limit = length.min(RECORD_MAX);
+        let Consumed {
+            mut bytes,
+            is_abandoned,
+        } = self.consume_record_bytes(length, limit);
+        // The ID of a prepared transaction is near the end of its record, so read all of such a record again.
+        if length > limit && super::transaction_records::ends_prepared(&bytes) {
+            self.offset = start;
+            limit = length;
+            bytes = self.consume_record_bytes(length, limit).bytes;
+        }
+        if is_abandoned {
+            return None;
+        }
+        Some(Record {
+            offset: start,
+            is_truncated: bytes.len() < limit,
+            bytes,
+        })
     }
 }
 

@@ -55,7 +55,8 @@ fn is_required(path: &str) -> bool {
 impl Lister<'_> {
     pub(super) fn list(&self) -> Result<Listing, Error> {
         let mut listing = Listing::default();
-        // The device and inode of each location. One may be inside the data directory, and must not be copied twice.
+        // The device and inode of each tablespace location. One may be inside the data directory, and must not be
+        // copied twice.
         let mut locations = Vec::new();
         let mut version_dirs = Vec::new();
         for (name, metadata) in self.read_directory(PG_TBLSPC)?.unwrap_or_default() {
@@ -113,12 +114,16 @@ impl Lister<'_> {
                 "" => name.clone(),
                 _ => format!("{directory}/{name}"),
             };
+            // `list` has added the tablespaces, and the control file is copied last.
             let is_tablespace = directory == PG_TBLSPC && split_path(&path).is_some();
-            if is_tablespace || path == CONTROL_FILE || is_omitted(&path, |name| children.contains_key(name))
-            {
+            let is_added_elsewhere = is_tablespace || path == CONTROL_FILE;
+            // `is_omitted` and `is_emptied` are PostgreSQL's rules for files and directory contents that backups
+            // exclude.
+            if is_added_elsewhere || is_omitted(&path, |name| children.contains_key(name)) {
                 continue;
             }
-            if is_emptied(&path) || locations.contains(&(metadata.dev(), metadata.ino())) {
+            let is_tablespace_location = locations.contains(&(metadata.dev(), metadata.ino()));
+            if is_emptied(&path) || is_tablespace_location {
                 self.add(listing, path.clone(), EntryKind::Directory, 0)?;
                 if path == "pg_wal" {
                     self.add_wal_contents(listing, &path)?;

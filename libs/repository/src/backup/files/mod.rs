@@ -6,6 +6,14 @@
 //!
 //! The control file is read after all other files, because a backup of a standby is consistent at the minimum recovery
 //! point in that file. It is stored at the end, with the label and the manifest.
+//!
+//! Terms:
+//! * A *part* is one of the numbered objects in which a backup is stored. The parts of a full backup form a tar
+//!   archive. A *packed* backup stores only changed blocks, without the tar headers and padding (the *framing*).
+//! * An *entry* is a listed file, directory or link. A *piece* is the range of a file that one worker has copied.
+//! * The *file list* is pgctl's record of the entries, and the *manifest* is PostgreSQL's `backup_manifest`.
+//! * A file is *combined* if it takes pages with other hint bits from an earlier backup. Its *stamp* is a hash of its
+//!   inode, size and timestamps, by which the next backup recognizes that it has not changed.
 
 mod listing;
 mod planner;
@@ -102,6 +110,7 @@ struct CopyJob {
     meter: Arc<ProgressMeter>,
     planner: Mutex<Planner>,
     throttle: Option<Mutex<Throttle>>,
+    /// The kernel's boot ID, which is part of each stamp.
     boot_id: Option<String>,
     begun: Instant,
     /// The modification time of directories in the archive, in Unix seconds.
@@ -127,10 +136,11 @@ impl CopyJob {
 
     /// Waits until `bytes` may be read. Fails if the backup was canceled.
     fn pace(&self, bytes: u64) -> Result<(), Error> {
-        let due = self.throttle.as_ref().filter(|_| bytes > 0).map(|throttle| {
-            let mut throttle = throttle.lock();
-            throttle.reserve(bytes, self.begun.elapsed())
-        });
+        // The time since `begun` at which the read may start.
+        let due = match &self.throttle {
+            Some(throttle) if bytes > 0 => Some(throttle.lock().reserve(bytes, self.begun.elapsed())),
+            _ => None,
+        };
         while !self.is_canceled.load(Ordering::Relaxed) {
             match due.and_then(|due| due.checked_sub(self.begun.elapsed())) {
                 Some(wait) => std::thread::sleep(wait.min(CANCEL_POLL)),
@@ -228,12 +238,14 @@ impl BackupWriter {
             workers.spawn_blocking(move || worker.run());
         }
         drop(sender);
-        let (mut all, mut has_parts) = (WorkerReport::default(), true);
-        while has_parts || !workers.is_empty() {
+        let mut all = WorkerReport::default();
+        // The channel closes when the last worker ends.
+        let mut is_channel_open = true;
+        while is_channel_open || !workers.is_empty() {
             tokio::select! {
-                part = parts.recv(), if has_parts => match part {
+                part = parts.recv(), if is_channel_open => match part {
                     Some(part) => self.uploads.send(&self.stores, part).await?,
-                    None => has_parts = false,
+                    None => is_channel_open = false,
                 },
                 Some(report) = workers.join_next() => {
                     all.merge(report.map_err(|error| self.stores.refused(error))??);

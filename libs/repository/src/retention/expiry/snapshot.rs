@@ -1,9 +1,11 @@
 //! Reads the repository state that retention decisions are based on, for one incarnation (one cluster name and system
 //! identifier).
+//!
+//! A backup is *finished* once it has metadata, which is written last. A *restore window* is a time range to which
+//! point-in-time recovery is possible.
 
-use super::sweep::RUNNING_MS;
 use super::{ABANDONED_BACKUP_MS, Tombstone};
-use crate::backup::backup_metadata::{BackupMetadata, backups_to_delete_from};
+use crate::backup::backup_metadata::{BackupMetadata, MetadataCheck, backups_to_delete_from};
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -14,6 +16,9 @@ use crate::retention::{RestoreWindow, RetentionDecision, RetentionInput, Retenti
 use crate::wal::inventory::{Inventory, inventory};
 use crate::wal::listing::UnlistedDirectories;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// An unfinished backup that was written to this recently may be running, although no agent has reported it.
+const RUNNING_MS: u64 = 3_600_000;
 
 /// The backups, WAL, pins and markers of an incarnation at one time.
 pub(super) struct RetentionSnapshot {
@@ -45,6 +50,7 @@ pub(super) struct UnfinishedBackup {
     pub stored_bytes: u64,
     /// When its newest object was written, in Unix milliseconds.
     pub newest_ms: i64,
+    /// When its oldest object was written.
     pub oldest_ms: Option<i64>,
 }
 
@@ -79,27 +85,11 @@ impl RetentionSnapshot {
         running_backups: &[String],
     ) -> Result<RetentionSnapshot, Error> {
         let ids = repository.store.list_dirs(&incarnation.backups()).await?;
-        let (backups, damaged) = backups_to_delete_from(repository, incarnation, true).await?;
-        // A backup directory without metadata belongs to an unfinished backup.
-        let mut unfinished: BTreeMap<String, UnfinishedBackup> = BTreeMap::new();
-        let finished = BTreeSet::from_iter(backups.iter().map(|it| &it.id));
-        for id in ids.iter().filter(|id| !finished.contains(id)) {
-            for listed in repository
-                .list(&format!("{}/{id}", incarnation.backups()))
-                .await?
-            {
-                let backup = unfinished.entry(id.clone()).or_default();
-                backup.stored_bytes += listed.bytes;
-                backup.newest_ms = backup.newest_ms.max(listed.modified_ms);
-                backup.oldest_ms = backup.oldest_ms.into_iter().chain([listed.modified_ms]).min();
-            }
-        }
+        let (backups, damaged) =
+            backups_to_delete_from(repository, incarnation, MetadataCheck::AskStore).await?;
+        let unfinished = read_unfinished(repository, incarnation, &ids, &backups).await?;
         let tombstones: Vec<(String, Tombstone)> = repository.read_all(&incarnation.tombstones()).await?;
-        let mut deletions_begun = BTreeMap::new();
-        for listed in repository.list(&incarnation.deletion_markers()).await? {
-            let id = listed.key.rsplit('/').next().unwrap_or_default();
-            deletions_begun.insert(id.to_owned(), listed.modified_ms);
-        }
+        let deletions_begun = read_deletions_begun(repository, incarnation).await?;
         let (inventory, unlisted) =
             UnlistedDirectories::partial_inventory(repository, incarnation, &backups).await?;
         let successors =
@@ -120,6 +110,22 @@ impl RetentionSnapshot {
             damaged,
             backups,
         })
+    }
+
+    pub(super) fn is_finished(&self, id: &str) -> bool {
+        self.backups.iter().any(|entry| entry.id == id)
+    }
+
+    /// Returns whether backup `id` exists, finished or not.
+    pub(super) fn has_backup(&self, id: &str) -> bool {
+        self.unfinished.contains_key(id) || self.is_finished(id)
+    }
+
+    /// Returns whether an agent reports backup `id` as running, or it is unfinished and was written to recently.
+    pub(super) fn may_be_running(&self, id: &str, now_ms: i64) -> bool {
+        let is_reported = self.running_backups.iter().any(|running| running == id);
+        let unfinished = self.unfinished.get(id);
+        is_reported || unfinished.is_some_and(|backup| backup.newest_ms.abs_diff(now_ms) < RUNNING_MS)
     }
 
     fn apply_policy(&self, policy: &RetentionPolicy, now_ms: i64) -> RetentionDecision {
@@ -147,10 +153,7 @@ impl RetentionSnapshot {
         decision: &RetentionDecision,
     ) -> Result<(Vec<RestoreWindow>, Vec<RestoreWindow>), Error> {
         let mut inventory = inventory(repository, incarnation).await?;
-        let mut before = windows(&self.backups, &inventory);
-        for window in &mut before {
-            Box::pin(WindowTimes::default().read(repository, incarnation, &inventory, window)).await;
-        }
+        let before = timed_windows(repository, incarnation, &self.backups, &inventory).await;
         for range in &decision.wal {
             for number in range.span.first..=range.span.last {
                 inventory.remove_segment(range.span.timeline, number);
@@ -162,26 +165,34 @@ impl RetentionSnapshot {
             .iter()
             .filter(|entry| !expired_ids.contains(entry.id.as_str()));
         let kept: Vec<BackupMetadata> = kept.cloned().collect();
-        let mut after = windows(&kept, &inventory);
-        for window in &mut after {
-            Box::pin(WindowTimes::default().read(repository, incarnation, &inventory, window)).await;
-        }
+        let after = timed_windows(repository, incarnation, &kept, &inventory).await;
         Ok((before, after))
     }
 
-    /// Returns a running backup that another one has overtaken, and that may need WAL which `decision` expires. Only its
-    /// end will show that.
+    /// Returns a running backup that may need WAL which `decision` expires. That can happen if the backup was
+    /// *overtaken*: another one has finished since it began, so that the policy no longer keeps the older WAL. Only the
+    /// running backup's metadata will show which WAL it needs.
     pub(super) fn overtaken_backup(&self, decision: &RetentionDecision, now_ms: i64) -> Option<&String> {
-        let last_of = |wal: &ExpiredWal| self.inventory.written_ms.get(&(wal.span.timeline, wal.span.last));
-        let newest_expired_ms = *decision.wal.iter().filter_map(last_of).max()?;
-        let is_overtaken = |(id, backup): &(&String, &UnfinishedBackup)| {
+        let newest_expired_ms = self.newest_archive_time_ms(&decision.wal)?;
+        for (id, backup) in &self.unfinished {
+            let first_write_ms = backup.oldest_ms.unwrap_or(0);
+            let is_overtaken = self.backups.iter().any(|it| it.ended_ms > first_write_ms);
             // The first object follows the start of a backup with some delay.
-            let begun_ms = backup.oldest_ms.unwrap_or(0);
-            (self.running_backups.contains(id) || backup.newest_ms.abs_diff(now_ms) < RUNNING_MS)
-                && self.backups.iter().any(|it| it.ended_ms > begun_ms)
-                && newest_expired_ms >= begun_ms.saturating_sub_unsigned(RUNNING_MS)
-        };
-        self.unfinished.iter().find(is_overtaken).map(|(id, _)| id)
+            let earliest_start_ms = first_write_ms.saturating_sub_unsigned(RUNNING_MS);
+            let may_need_expired_wal = newest_expired_ms >= earliest_start_ms;
+            if self.may_be_running(id, now_ms) && is_overtaken && may_need_expired_wal {
+                return Some(id);
+            }
+        }
+        None
+    }
+
+    /// Returns the latest time at which the last segment of one of `ranges` was archived.
+    fn newest_archive_time_ms(&self, ranges: &[ExpiredWal]) -> Option<i64> {
+        let last_segments = ranges.iter().map(|wal| (wal.span.timeline, wal.span.last));
+        last_segments
+            .filter_map(|segment| self.inventory.written_ms.get(&segment).copied())
+            .max()
     }
 
     /// Returns the abandoned backups, with the stored size of their leftovers. These are the unfinished backups that
@@ -201,12 +212,63 @@ impl RetentionSnapshot {
         let is_expiring = |id: &String| {
             abandoned_ids.contains(id) || decision.expired.iter().any(|expired| expired.backup == *id)
         };
-        let exists = |id: &String| {
-            self.unfinished.contains_key(id) || self.backups.iter().any(|entry| entry.id == *id)
-        };
-        let rescued = self.tombstones.keys().filter(|id| exists(id) && !is_expiring(id));
+        let rescued = self
+            .tombstones
+            .keys()
+            .filter(|id| self.has_backup(id) && !is_expiring(id));
         rescued.cloned().collect()
     }
+}
+
+/// Lists the objects of the backups that have a directory in `ids`, but are not among the finished `backups`.
+async fn read_unfinished(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    ids: &[String],
+    backups: &[BackupMetadata],
+) -> Result<BTreeMap<String, UnfinishedBackup>, Error> {
+    let mut unfinished: BTreeMap<String, UnfinishedBackup> = BTreeMap::new();
+    let finished = BTreeSet::from_iter(backups.iter().map(|it| &it.id));
+    for id in ids {
+        if finished.contains(id) {
+            continue;
+        }
+        for listed in repository.list(&incarnation.backup_dir(id)).await? {
+            let backup = unfinished.entry(id.clone()).or_default();
+            let written_ms = listed.modified_ms;
+            backup.stored_bytes += listed.bytes;
+            backup.newest_ms = backup.newest_ms.max(written_ms);
+            backup.oldest_ms = Some(backup.oldest_ms.unwrap_or(written_ms).min(written_ms));
+        }
+    }
+    Ok(unfinished)
+}
+
+/// Returns the content of [`RetentionSnapshot::deletions_begun`].
+async fn read_deletions_begun(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<BTreeMap<String, i64>, Error> {
+    let mut deletions_begun = BTreeMap::new();
+    for listed in repository.list(&incarnation.deletion_markers()).await? {
+        let id = listed.key.rsplit('/').next().unwrap_or_default();
+        deletions_begun.insert(id.to_owned(), listed.modified_ms);
+    }
+    Ok(deletions_begun)
+}
+
+/// Returns the restore windows of `backups`, narrowed to the commit times in the archived WAL.
+async fn timed_windows(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    backups: &[BackupMetadata],
+    inventory: &Inventory,
+) -> Vec<RestoreWindow> {
+    let mut found = windows(backups, inventory);
+    for window in &mut found {
+        Box::pin(WindowTimes::default().read(repository, incarnation, inventory, window)).await;
+    }
+    found
 }
 
 pub(super) fn damaged_metadata(repository: &Repository, incarnation: &IncarnationKey, id: &str) -> Error {

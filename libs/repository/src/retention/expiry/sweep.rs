@@ -5,11 +5,15 @@
 //! incremental backup unnoticed.
 //!
 //! In the report, `going` lists the backups to delete, and `rescued` the marked ones that are retained after all.
+//!
+//! A backup is *finished* once it has metadata, which is written last and deleted first. An *attempt* is one run of a
+//! backup's writer. It creates a marker object, because it may reuse the blocks of its parent backup and those of
+//! earlier attempts at the same backup. Such blocks must not be deleted.
 
 use super::snapshot::{RetentionSnapshot, damaged_metadata};
 use super::{DeferredDeletion, DeletionSummary, ExpiringBackup, ExpiryReport, Tombstone};
 use crate::backup::attempts::attempts;
-use crate::backup::backup_metadata::backups_to_delete_from;
+use crate::backup::backup_metadata::{MetadataCheck, backups_to_delete_from};
 use crate::error::Error;
 use crate::format::envelope::Kind;
 use crate::format::key_owners::KeyOwner;
@@ -29,8 +33,6 @@ const CONCURRENCY: usize = 8;
 const MAX_BATCH: usize = 256;
 /// How long a deletion marker may be relied on. After that, the backup is left to the next run.
 const CHECK_TIME_LIMIT: Duration = Duration::from_secs(600);
-/// An unfinished backup that was written to this recently may be running, although no agent has reported it.
-pub(super) const RUNNING_MS: u64 = 3_600_000;
 /// A deletion that began this long ago counts as abandoned.
 const ABANDONED_DELETION_MS: i64 = 3_600_000;
 
@@ -41,29 +43,36 @@ type Deletable<'a> = &'a (dyn Fn(&RetentionInput<'_>) -> BTreeSet<String> + Sync
 struct FinalCheck {
     /// Maps each finished backup to its parent.
     finished: BTreeMap<String, Option<String>>,
+    /// The finished backups that may still be deleted.
     deletable: BTreeSet<String>,
     /// Maps the backups whose blocks a running backup reuses to the ID of that backup.
     reused: BTreeMap<String, String>,
 }
 
 impl FinalCheck {
+    /// Returns why a backup must be kept after all, if it must.
     fn reason_to_keep(&self, expiring: &ExpiringBackup) -> Option<String> {
         let id = &expiring.backup;
-        let has_metadata = self.finished.contains_key(id);
-        if expiring.finished {
-            if self.finished.values().flatten().any(|parent| parent == id) {
-                return Some("an incremental backup depends on the backup".to_owned());
-            }
-            // If a concurrent run has deleted the metadata, the remaining objects must still be deleted.
-            if !has_metadata {
-                return None;
-            }
-            if !self.deletable.contains(id) {
-                return Some("the backup is now pinned or retained by the policy".to_owned());
-            }
-        } else if has_metadata {
-            return Some("the backup has since finished".to_owned());
+        let (had_metadata, has_metadata) = (expiring.finished, self.finished.contains_key(id));
+        if had_metadata && self.is_parent(id) {
+            return Some("an incremental backup depends on the backup".to_owned());
         }
+        match (had_metadata, has_metadata) {
+            // A concurrent run has deleted the metadata, and the remaining objects must still be deleted.
+            (true, false) => None,
+            (true, true) if !self.deletable.contains(id) => {
+                Some("the backup is now pinned or retained by the policy".to_owned())
+            }
+            (false, true) => Some("the backup has since finished".to_owned()),
+            (true, true) | (false, false) => self.reason_to_keep_blocks(id),
+        }
+    }
+
+    fn is_parent(&self, id: &str) -> bool {
+        self.finished.values().flatten().any(|parent| parent == id)
+    }
+
+    fn reason_to_keep_blocks(&self, id: &str) -> Option<String> {
         let running = self.reused.get(id)?;
         Some(format!(
             "unfinished backup \"{running}\" uses its blocks, and may still be running"
@@ -110,13 +119,15 @@ impl Sweeper<'_> {
         }
         let data_keys = self.repository.list(&self.incarnation.keys()).await?;
         for (id, begun_ms) in &snapshot.deletions_begun {
-            if !snapshot.backups.iter().any(|entry| entry.id == *id) {
+            if !snapshot.is_finished(id) {
                 // The backup's writer may be about to write the metadata. That is safe: the writer then finds the
                 // deletion marker, and deletes the metadata again.
                 self.delete_remains(id, &data_keys).await?;
-            } else if expiring.iter().all(|it| it.backup != *id)
-                && begun_ms.saturating_add(ABANDONED_DELETION_MS) < self.now_ms
-            {
+                continue;
+            }
+            let is_retained = expiring.iter().all(|it| it.backup != *id);
+            let is_abandoned = begun_ms.saturating_add(ABANDONED_DELETION_MS) < self.now_ms;
+            if is_retained && is_abandoned {
                 self.repository
                     .delete(&self.incarnation.deletion_marker(id))
                     .await?;
@@ -151,9 +162,7 @@ impl Sweeper<'_> {
         }
         // A marker without a backup is the leftover of an interrupted run.
         for id in snapshot.tombstones.keys() {
-            let exists =
-                snapshot.unfinished.contains_key(id) || snapshot.backups.iter().any(|entry| entry.id == *id);
-            if !exists {
+            if !snapshot.has_backup(id) {
                 self.repository.delete(&self.incarnation.tombstone(id)).await?;
             }
         }
@@ -183,12 +192,13 @@ impl Sweeper<'_> {
                 .collect()
         };
         // The first batches are small, because a full disk has no room for many markers.
-        let (mut rest, mut size) = (due.as_slice(), 1);
-        while !rest.is_empty() {
-            let batch;
-            (batch, rest) = rest.split_at(size.min(rest.len()));
+        let mut remaining = due.as_slice();
+        let mut batch_size: usize = 1;
+        while !remaining.is_empty() {
+            let (batch, rest) = remaining.split_at(batch_size.min(remaining.len()));
             self.sweep(snapshot, batch, &expired).await?;
-            size = MAX_BATCH.min(2 * size);
+            remaining = rest;
+            batch_size = MAX_BATCH.min(2 * batch_size);
         }
         Ok(())
     }
@@ -209,12 +219,14 @@ impl Sweeper<'_> {
             let id = &expiring.backup;
             let too_slow = time_limit_exceeded(begun);
             if let Some(why) = check.reason_to_keep(expiring).or(too_slow) {
-                self.has_spared_parent |= expiring.finished && check.reused.contains_key(id);
+                let is_parent_of_running_backup = expiring.finished && check.reused.contains_key(id);
+                self.has_spared_parent |= is_parent_of_running_backup;
                 self.defer(id, why, marker).await?;
                 continue;
             }
             if expiring.finished {
                 self.repository.delete(&self.incarnation.backup(id)).await?;
+                // This backup no longer protects its parent, which may follow in the batch.
                 check.finished.remove(id);
                 self.deleted.objects += 1;
             }
@@ -223,12 +235,13 @@ impl Sweeper<'_> {
         let data_keys = self.repository.list(&self.incarnation.keys()).await?;
         for id in without_metadata {
             self.delete_remains(id, &data_keys).await?;
-            self.delete_marks(snapshot, id).await?;
+            self.delete_damage_marks(snapshot, id).await?;
             self.deleted.backups.push(id.clone());
         }
         Ok(())
     }
 
+    /// Returns for each backup whether its marker is new, or was created by another run.
     async fn create_deletion_markers(&self, batch: &[ExpiringBackup]) -> Result<Vec<CreateOutcome>, Error> {
         let mut outcomes = Vec::new();
         for ExpiringBackup { backup, due_ms, .. } in batch {
@@ -261,8 +274,8 @@ impl Sweeper<'_> {
         Ok(())
     }
 
-    /// Deletes the objects that hold the `marks` of a finished backup.
-    async fn delete_marks(&self, snapshot: &RetentionSnapshot, id: &str) -> Result<(), Error> {
+    /// Deletes the objects that record why a finished backup was unreliable, such as a failed verification.
+    async fn delete_damage_marks(&self, snapshot: &RetentionSnapshot, id: &str) -> Result<(), Error> {
         let Some(backup) = snapshot.backups.iter().find(|backup| backup.id == id) else {
             return Ok(());
         };
@@ -281,7 +294,8 @@ impl Sweeper<'_> {
         let (repository, incarnation) = (self.repository, self.incarnation);
         // The attempts come first, because a writer withdraws its marker after it has written the metadata.
         let reused = self.reused_backups(snapshot).await?;
-        let (current, damaged) = backups_to_delete_from(repository, incarnation, false).await?;
+        let (current, damaged) =
+            backups_to_delete_from(repository, incarnation, MetadataCheck::MayUseCache).await?;
         if let Some(id) = damaged.difference(&snapshot.damaged).next() {
             return Err(damaged_metadata(repository, incarnation, id));
         }
@@ -302,7 +316,9 @@ impl Sweeper<'_> {
         })
     }
 
-    async fn reused_backups(&self, snapshot: &RetentionSnapshot) -> Result<BTreeMap<String, String>, Error> {
+    /// Returns the backups that were not finished in `snapshot` or have appeared since, except those that this run has
+    /// deleted.
+    async fn unfinished_ids(&self, snapshot: &RetentionSnapshot) -> Result<BTreeSet<String>, Error> {
         let directories = self
             .repository
             .store
@@ -313,19 +329,24 @@ impl Sweeper<'_> {
         for known in finished.chain(&self.deleted.backups) {
             ids.remove(known);
         }
+        Ok(ids)
+    }
+
+    /// Maps each backup whose blocks a running backup may reuse to the ID of that running backup.
+    async fn reused_backups(&self, snapshot: &RetentionSnapshot) -> Result<BTreeMap<String, String>, Error> {
+        let ids = self.unfinished_ids(snapshot).await?;
         let mut reused = BTreeMap::new();
         for id in ids {
-            let written_ms = snapshot.unfinished.get(&id).map(|it| it.newest_ms);
-            let is_active = snapshot.running_backups.contains(&id)
-                || written_ms.is_some_and(|ms| ms.abs_diff(self.now_ms) < RUNNING_MS);
+            let last_write_ms = snapshot.unfinished.get(&id).map(|it| it.newest_ms);
+            let was_running = snapshot.may_be_running(&id, self.now_ms);
             for attempt in attempts(self.repository, self.incarnation, &id).await? {
-                let began_after_snapshot = written_ms.is_none_or(|ms| attempt.begun_ms > ms);
+                let began_after_snapshot = last_write_ms.is_none_or(|ms| attempt.begun_ms > ms);
                 if began_after_snapshot {
+                    // The new attempt may resume a backup that seemed abandoned, and so reuse that backup's own blocks.
                     reused.insert(id.clone(), id.clone());
                 }
-                if let Some(parent) = attempt.parent
-                    && (began_after_snapshot || is_active)
-                {
+                let may_be_running = began_after_snapshot || was_running;
+                if may_be_running && let Some(parent) = attempt.parent {
                     reused.insert(parent, id.clone());
                 }
             }

@@ -1,4 +1,6 @@
-//! Reads an [`Inventory`] from a repository.
+//! Reads an [`Inventory`], the list of archived WAL, from a repository. It covers one incarnation (one cluster name and
+//! system identifier), and has the segments, the timeline histories, and the records of WAL that retention has deleted,
+//! that a node has discarded without archiving, or that is known to be damaged.
 
 use super::Inventory;
 use crate::damage::Damage;
@@ -17,6 +19,9 @@ use std::collections::BTreeMap;
 
 /// PostgreSQL's default segment size, used if no archived segment shows another.
 const DEFAULT_SEGMENT_BYTES: u64 = 16 << 20;
+
+/// An object of up to this size is assumed to be truncated, so its header is not read.
+const TRUNCATED_BYTES: u64 = HEADER_MAX as u64 / 16;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ListedSegment {
@@ -59,8 +64,7 @@ async fn read_segment_size(
     let mut damage = None;
     // Start with the newest, because retention may be deleting the oldest.
     for listed in oldest_first.iter().rev() {
-        let can_have_header = listed.stored_bytes > HEADER_MAX as u64 / 16;
-        if !can_have_header {
+        if listed.stored_bytes <= TRUNCATED_BYTES {
             continue;
         }
         match repository.header(&incarnation.segment(listed.segment)).await {
@@ -106,7 +110,7 @@ pub(crate) async fn without_segments(
     Ok(inventory)
 }
 
-/// Returns the content of [`Inventory::damaged`].
+/// Maps each damaged segment to the LSN up to which it is valid, or to `None` if none of it is.
 async fn damaged_segments(
     repository: &Repository,
     incarnation: &IncarnationKey,
@@ -114,6 +118,7 @@ async fn damaged_segments(
 ) -> Result<BTreeMap<(TimelineId, u64), Option<Lsn>>, Error> {
     let mut damaged: BTreeMap<(TimelineId, u64), Option<Lsn>> = BTreeMap::new();
     for mark in crate::damage::marks(repository, incarnation).await? {
+        // A damage mark is an object that names a damaged one. It has no `object` once that is repaired or deleted.
         let Some(key) = mark.object else { continue };
         let segment = key.rsplit('/').next().and_then(Segment::parse);
         let Some(segment) = segment.filter(|it| incarnation.segment(*it) == key) else {
@@ -124,6 +129,7 @@ async fn damaged_segments(
             Damage::InvalidFrom(at) => Some(at),
             Damage::Unreadable => continue,
         };
+        // Of several marks for one segment, the worst counts. `None` sorts first.
         damaged
             .entry((segment.timeline, segment.number(segment_bytes)))
             .and_modify(|known| *known = valid_until.min(*known))
@@ -132,9 +138,10 @@ async fn damaged_segments(
     Ok(damaged)
 }
 
-/// A timeline history file, and the mark in it.
+/// A timeline history file, and the comment in it that identifies the promotion, if there is one.
 pub(crate) type HistoryFile = (TimelineHistory, Option<TimelineMark>);
 
+/// Reads a history file through the cache. Returns `None` if `listed` is not one.
 async fn read_history(
     repository: &Repository,
     incarnation: &IncarnationKey,
