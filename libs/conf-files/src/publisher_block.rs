@@ -42,11 +42,13 @@ pub fn create_command() -> String {
 ///
 /// `recovery_end_command` is not enough: a server that crashes during its promotion starts as a primary without running
 /// it. Every promotion first asks for a history file, and a standby asks for a segment before it starts to stream.
+/// `requests_segment` is whether the server asks for a segment, as opposed to a history file.
 ///
 /// # Errors
 /// Fails if the file cannot be written or removed.
 pub fn update_in_recovery(data_dir: &Path, requests_segment: bool) -> io::Result<()> {
     let file = data_dir.join(DIRECTORY).join(FILE);
+    // A standby that asks for a segment may stream next, which needs the real library.
     let may_stream = requests_segment && data_dir.join("standby.signal").exists();
     let is_copy = data_dir.join(COPY_FILE).exists();
     let is_blocked = file.exists();
@@ -70,7 +72,8 @@ fn create_block(data_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether a primary with these parameters is a copy whose subscriptions are still turned off.
+/// Returns whether a primary with these parameters needs the block: it is a copy, and `max_logical_replication_workers`
+/// still turns off its subscriptions.
 #[must_use]
 pub fn is_required(parameters: &BTreeMap<String, String>) -> bool {
     parameters.get(PARAMETER).is_some_and(|it| it.contains(DIRECTORY))

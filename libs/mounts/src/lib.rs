@@ -74,17 +74,19 @@ impl Source {
 /// # Errors
 /// [`MountError::NotMounted`], or [`MountError::File`] if that cannot be ruled out.
 pub fn require_mounted(path: &Path) -> Result<(), MountError> {
-    let table = mounts_after_access(path);
-    let none = MountTable::default();
-    let known = table.as_ref().unwrap_or(&none);
-    let path = resolve(path, known);
-    let mut expected = declared::in_fstab(Path::new(declared::FSTAB), known)?;
+    // An unreadable mount table matters only if a volume is expected for `path`, so continue with an empty one.
+    let (table, table_error) = match mounts_after_access(path) {
+        Ok(table) => (table, None),
+        Err(error) => (MountTable::default(), Some(error)),
+    };
+    let path = resolve(path, &table);
+    let mut expected = declared::in_fstab(Path::new(declared::FSTAB), &table)?;
     expected.extend(declared::in_units(&declared::UNIT_DIRS.map(Path::new), &path));
     expected.extend(record::registered()?);
-    match find_missing(&path, known, expected) {
+    match find_missing(&path, &table, expected) {
         None => Ok(()),
         // Without the mount table, every expected volume seems to be missing.
-        Some(missing) => Err(table.err().unwrap_or(missing)),
+        Some(missing) => Err(table_error.unwrap_or(missing)),
     }
 }
 
@@ -105,11 +107,12 @@ fn mounts_after_access(path: &Path) -> Result<MountTable, MountError> {
 /// Returns the innermost expected volume that would contain `path` if it were mounted. `path` has no links.
 fn find_missing(path: &Path, table: &MountTable, mut expected: Vec<(PathBuf, Source)>) -> Option<MountError> {
     let volume = table.volume_of(path);
-    // A path sorts after its ancestors.
     expected.retain(|(mount_point, _)| {
-        path.starts_with(mount_point)
-            && (*mount_point > volume.mount_point
-                || (volume.is_trigger && *mount_point == volume.mount_point))
+        // Both mount points are ancestors of `path`, and a path sorts after its ancestors.
+        let is_below_mounted_volume = *mount_point > volume.mount_point;
+        // A trigger is an automounter's placeholder, on which the real volume is not mounted yet.
+        let has_only_trigger = volume.is_trigger && *mount_point == volume.mount_point;
+        path.starts_with(mount_point) && (is_below_mounted_volume || has_only_trigger)
     });
     if volume.is_trigger {
         expected.push((volume.mount_point, Source::Automounter));
@@ -127,7 +130,7 @@ pub fn resolve_links(path: &Path) -> PathBuf {
     resolve(path, &MountTable::default())
 }
 
-/// Does not access the mount points in `table`, because an unrelated volume may hang.
+/// Implements [`resolve_links`]. Does not access the mount points in `table`, because an unrelated volume may hang.
 fn resolve(path: &Path, table: &MountTable) -> PathBuf {
     fn walk(resolved: &mut PathBuf, path: &Path, table: &MountTable, links_left: &mut u8) {
         for component in path.components() {

@@ -11,10 +11,17 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 const HEADER: &str = "# pgctl creates nothing below these mount points while they are not mounted.\n\
                       # Remove the line of a volume that is no longer used.\n";
 
-/// The records that [`crate::require_mounted`] consults, each with the content that was last read.
-static REGISTERED: Mutex<Vec<(Record, Vec<PathBuf>)>> = Mutex::new(Vec::new());
+/// The records that [`crate::require_mounted`] consults. Entries are never removed, so their indexes are stable.
+static REGISTERED: Mutex<Vec<Registration>> = Mutex::new(Vec::new());
 
-fn registry() -> MutexGuard<'static, Vec<(Record, Vec<PathBuf>)>> {
+#[derive(Clone)]
+struct Registration {
+    record: Record,
+    /// The mount points that were last read from the record.
+    last_read: Vec<PathBuf>,
+}
+
+fn registry() -> MutexGuard<'static, Vec<Registration>> {
     REGISTERED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -37,15 +44,19 @@ impl Record {
 
     /// Makes [`crate::require_mounted`] expect this record's volumes, for the rest of the process's life.
     pub fn register(&self) {
-        // The next check reports an error.
-        let content = self.read().unwrap_or_default();
+        // If the record is unreadable, the next `require_mounted` reports that.
+        let last_read = self.read().unwrap_or_default();
         let mut registry = registry();
-        if registry.iter().all(|(record, _)| record != self) {
-            registry.push((self.clone(), content));
+        if registry.iter().all(|known| known.record != *self) {
+            registry.push(Registration {
+                record: self.clone(),
+                last_read,
+            });
         }
     }
 
-    /// Adds the volumes that now hold `paths`, except the record's own, with which it would disappear.
+    /// Adds the volumes that now hold `paths`. Omits the root volume, which is always mounted, and the volume that
+    /// holds the record, because the record would disappear with it.
     ///
     /// # Errors
     /// Fails if the record or the mount table cannot be accessed.
@@ -59,7 +70,8 @@ impl Record {
         let mut listed = self.read()?;
         let known = listed.len();
         for mount_point in paths.iter().map(mount_point) {
-            if mount_point != own && mount_point.parent().is_some() && !listed.contains(&mount_point) {
+            let is_root = mount_point.parent().is_none();
+            if mount_point != own && !is_root && !listed.contains(&mount_point) {
                 listed.push(mount_point);
             }
         }
@@ -95,6 +107,7 @@ impl Record {
         listed.map_err(MountError::file("read", &self.0))
     }
 
+    /// Replaces the file atomically and durably.
     fn write(&self, listed: &[PathBuf]) -> io::Result<()> {
         let draft = self.0.with_extension("volumes-new");
         // Creating the file exclusively does not follow a link.
@@ -104,7 +117,8 @@ impl Record {
         file.write_all(format!("{HEADER}{lines}").as_bytes())?;
         file.sync_all()?;
         std::fs::rename(&draft, &self.0)?;
-        File::open(std::path::absolute(&self.0)?.with_file_name("."))?.sync_all()
+        let directory = std::path::absolute(&self.0)?.with_file_name(".");
+        File::open(directory)?.sync_all()
     }
 }
 
@@ -112,12 +126,12 @@ impl Record {
 pub(crate) fn registered() -> Result<Vec<(PathBuf, Source)>, MountError> {
     let records = registry().clone();
     let mut expected = Vec::new();
-    for (index, (record, last)) in records.into_iter().enumerate() {
+    for (index, Registration { record, last_read }) in records.into_iter().enumerate() {
         let listed = match record.read() {
-            Err(MountError::File { source, .. }) if source.kind() == ErrorKind::PermissionDenied => last,
+            Err(MountError::File { source, .. }) if source.kind() == ErrorKind::PermissionDenied => last_read,
             listed => listed?,
         };
-        registry()[index].1.clone_from(&listed);
+        registry()[index].last_read.clone_from(&listed);
         expected.extend(listed.into_iter().map(|it| (it, Source::Line(record.0.clone()))));
     }
     Ok(expected)

@@ -22,7 +22,8 @@ pub struct Target {
     /// The preloaded TLS configuration, or the error from loading it. If set, no TLS file is read during a connection
     /// attempt.
     tls: Option<Result<Tls, TlsError>>,
-    /// The rows of [`settings`] that the startup packet has, before those in `options`.
+    /// The server parameters that pgctl sets in the startup packet, as `name=value`, so that the settings of a database
+    /// or role cannot affect its sessions. The libpq option `options` follows them, and so takes precedence.
     overrides: Vec<&'static str>,
     /// Receives warnings, such as the one about an insecure password file.
     pub(crate) warn: fn(&str),
@@ -160,7 +161,10 @@ impl Target {
 
     /// Omits all overrides from the startup packet, because PgBouncer rejects them. A [`crate::Client`] sets them later.
     pub fn for_pooler(self) -> Target {
-        self.keeping(0, &[])
+        Target {
+            overrides: Vec::new(),
+            ..self
+        }
     }
 
     /// Returns libpq's `options` with the overrides, for a client program.

@@ -43,6 +43,7 @@ const PROCESS_KINDS: [&str; 14] = [
     "io worker",
 ];
 const MAX_MESSAGE_CHARS: usize = 200;
+const SQLSTATE_LEN: usize = 5;
 /// Less free space is mentioned, because a full volume also keeps the server from logging its error.
 const LOW_SPACE_BYTES: u64 = 96 << 20;
 
@@ -138,11 +139,11 @@ fn logged_failure(lines: &[&str]) -> Option<String> {
         return Some(panic);
     }
     // The postmaster logs no further failures after the one that stops it.
-    let (pid, how) = lines.iter().copied().rev().find_map(failed_process)?;
+    let FailedProcess { pid, description } = lines.iter().copied().rev().find_map(failed_process)?;
     let mut own_lines = lines.iter().rev().filter(|line| has_pid(line, pid));
     match own_lines.find_map(|line| error_message(line, &FATAL_SEVERITIES)) {
-        Some(error) => Some(format!("{how} after {error}")),
-        None => Some(how),
+        Some(error) => Some(format!("{description} after {error}")),
+        None => Some(description),
     }
 }
 
@@ -164,9 +165,15 @@ fn terminated_by(signal: i32) -> String {
     format!("was terminated by signal {signal}{name}")
 }
 
-/// Parses `KIND (PID N) was terminated by signal N: NAME`. Every translation keeps `(PID N)`, and has the signal's
-/// number before the colon. Returns the process ID and a description.
-fn failed_process(line: &str) -> Option<(u32, String)> {
+/// A child process whose failure makes the postmaster stop the server.
+struct FailedProcess {
+    pid: u32,
+    description: String,
+}
+
+/// Parses the postmaster's message `KIND (PID N) exited with exit code N`, or `KIND (PID N) was terminated by signal N:
+/// NAME`. Every translation keeps `(PID N)`.
+fn failed_process(line: &str) -> Option<FailedProcess> {
     let (before, rest) = line.split_once("(PID ")?;
     let (pid, rest) = rest.split_once(')')?;
     let pid: u32 = pid.parse().ok()?;
@@ -176,18 +183,27 @@ fn failed_process(line: &str) -> Option<(u32, String)> {
         .into_iter()
         .find(|kind| before.contains(kind))
         .unwrap_or("server process");
-    if let Some(code) = message.strip_prefix(" exited with exit code ") {
-        let code: u8 = code.trim().parse().ok()?;
-        // The server keeps running when these exit with code 1.
-        let is_routine = code == 1 && ["background worker", "archiver"].contains(&kind);
-        return (!is_routine).then(|| (pid, format!("{kind} (PID {pid}) exited with code {code}")));
-    }
-    let (how, _) = message.split_once([':', '：'])?;
-    let signal = how
-        .split(|c: char| !c.is_ascii_digit())
-        .find(|digits| !digits.is_empty())?;
-    let how = terminated_by(signal.parse().ok()?);
-    Some((pid, format!("{kind} (PID {pid}) {how}")))
+    let how = match message.strip_prefix(" exited with exit code ") {
+        Some(code) => describe_exit(kind, code.trim().parse().ok()?)?,
+        None => terminated_by(signal_number(message)?),
+    };
+    Some(FailedProcess {
+        pid,
+        description: format!("{kind} (PID {pid}) {how}"),
+    })
+}
+
+/// Describes the exit of a process of this `kind`. Returns `None` if the server keeps running after it.
+fn describe_exit(kind: &str, code: u8) -> Option<String> {
+    let is_routine = code == 1 && matches!(kind, "background worker" | "archiver");
+    (!is_routine).then(|| format!("exited with code {code}"))
+}
+
+/// Finds the number in `was terminated by signal N: NAME`. Every translation has it before the colon.
+fn signal_number(message: &str) -> Option<i32> {
+    let (before_colon, _) = message.split_once([':', '：'])?;
+    let mut numbers = before_colon.split(|c: char| !c.is_ascii_digit());
+    numbers.find(|digits| !digits.is_empty())?.parse().ok()
 }
 
 /// Returns whether `line` has `pid` as a field of its own: as `[PID]` or `[PID-LINE]`, in CSV or in JSON.
@@ -227,9 +243,12 @@ fn csv_message(line: &str, severities: &[&str]) -> Option<String> {
     let (before, rest) = severities
         .iter()
         .find_map(|it| line.split_once(&format!(",{it},")))?;
-    let is_quoted = before.matches('"').count() % 2 == 1 || before.contains(SEVERITY_END);
-    let message = rest.get(5..)?.strip_prefix(",\"").filter(|_| !is_quoted)?;
-    // A quotation mark within the field is doubled.
+    let is_in_quoted_field = before.matches('"').count() % 2 == 1;
+    if is_in_quoted_field || before.contains(SEVERITY_END) {
+        return None;
+    }
+    let message = rest.get(SQLSTATE_LEN..)?.strip_prefix(",\"")?;
+    // A quotation mark within the field is doubled. NUL stands in for it while the closing one is sought.
     let message = message.replace("\"\"", "\0");
     Some(message.split('"').next()?.replace('\0', "\""))
 }

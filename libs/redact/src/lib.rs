@@ -233,32 +233,34 @@ pub fn status_message(message: &str) -> String {
 #[must_use]
 pub fn record(input: &str, is_key: impl Fn(&str) -> bool) -> String {
     let mut output = String::new();
-    // `key` is the setting whose values are being read, `start` is where they begin, and `at` is the offset of the
-    // current word.
-    let (mut key, mut start, mut at) = (None, 0, 0);
+    // The setting whose values are being read. `None` in the text before the first key.
+    let mut current_key: Option<&str> = None;
+    // The offset of the text that is not in `output` yet.
+    let mut pending_start: usize = 0;
+    let mut word_end: usize = 0;
     for word in input.split_inclusive(' ') {
-        let new_key = word.strip_suffix(": ").filter(|new_key| is_key(new_key));
-        if new_key.is_some() {
-            let before = &input[start..at];
-            // A new key ends the previous part. After another key, it counts only if `; ` precedes it. Otherwise it is
-            // part of a value.
-            let finished = match key {
-                None => Some(text(before)),
-                Some(key) => before
-                    .strip_suffix("; ")
-                    .map(|values| redact_setting_change(key, values) + "; "),
-            };
-            if let Some(finished) = finished {
-                output.push_str(&finished);
-                output.push_str(word);
-                (key, start) = (new_key, at + word.len());
-            }
-        }
-        at += word.len();
+        let word_start = word_end;
+        word_end += word.len();
+        let Some(new_key) = word.strip_suffix(": ").filter(|new_key| is_key(new_key)) else {
+            continue;
+        };
+        let pending = &input[pending_start..word_start];
+        let redacted = match (current_key, pending.strip_suffix("; ")) {
+            (None, _) => text(pending),
+            (Some(key), Some(values)) => redact_setting_change(key, values) + "; ",
+            // Without `; ` before it, the word is part of a value, although it looks like a key.
+            (Some(_), None) => continue,
+        };
+        output.push_str(&redacted);
+        output.push_str(word);
+        current_key = Some(new_key);
+        pending_start = word_end;
     }
-    let rest = &input[start..];
-    output.push_str(&key.map_or_else(|| text(rest), |key| redact_setting_change(key, rest)));
-    output
+    let rest = &input[pending_start..];
+    match current_key {
+        None => output + &text(rest),
+        Some(key) => output + &redact_setting_change(key, rest),
+    }
 }
 
 /// Redacts the `OLD -> NEW` part of a recorded change to the setting `key`.

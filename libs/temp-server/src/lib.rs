@@ -28,6 +28,7 @@ pub const PORT: u16 = 5432;
 
 /// The number of log lines in the error for a server that has exited.
 const LOG_LINES: usize = 6;
+const MAX_PREPARED: &str = "max_prepared_transactions";
 
 /// Reports that a directory could not be removed on drop.
 pub type ReportLeftover = fn(&TempServerError);
@@ -37,8 +38,10 @@ pub struct TempServer {
     /// The private directory that holds the socket and the log.
     dir: PathBuf,
     data_dir: PathBuf,
+    /// Whether the server may open outgoing connections. `configure` sets this.
     may_connect: bool,
     postmaster: Option<Child>,
+    /// If set, `dir` is removed on drop, and a failure is passed to this function.
     remove_on_drop: Option<ReportLeftover>,
 }
 
@@ -151,26 +154,28 @@ impl TempServer {
     /// # Errors
     /// Fails if the server cannot be started, or exits for another reason.
     pub async fn recover(&mut self, postgres: impl Fn() -> Command) -> Result<(), TempServerError> {
-        const NAME: &str = "max_prepared_transactions";
         let configured = file_settings(&self.data_dir)
-            .get(NAME)
-            .and_then(|it| it.parse().ok());
-        let needed = |server: &TempServer| {
-            let recorded = server
-                .recorded_limits()
-                .into_iter()
-                .flatten()
-                .find(|(name, _)| *name == NAME);
-            recorded.map(|(_, value)| value).max(configured)
-        };
+            .get(MAX_PREPARED)
+            .and_then(|it| it.parse::<u32>().ok());
         loop {
-            let (mut command, limit) = (postgres(), needed(self));
-            command.args(limit.map(|value| format!("--{NAME}={value}")));
+            let mut command = postgres();
+            // `None`, an unknown limit, is lower than any value.
+            let limit = self.recorded_max_prepared().max(configured);
+            if let Some(value) = limit {
+                command.arg(format!("--{MAX_PREPARED}={value}"));
+            }
             match self.start(command).await {
-                Err(TempServerError::Exited { .. }) if needed(self) > limit => {}
+                // Replay has reached a higher limit, so start again with that.
+                Err(TempServerError::Exited { .. }) if self.recorded_max_prepared() > limit => {}
                 result => return result,
             }
         }
+    }
+
+    /// Returns the primary's `max_prepared_transactions` at the position that recovery has reached.
+    fn recorded_max_prepared(&self) -> Option<u32> {
+        let mut limits = self.recorded_limits()?.into_iter();
+        limits.find_map(|(name, value)| (name == MAX_PREPARED).then_some(value))
     }
 
     /// Returns the limits that the primary had at the position that recovery has reached.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 pub enum Purpose {
     /// Recovers a backup, whose data is read and then deleted. It loads no library, so it runs no job.
     Reading,
-    /// Runs the user's schema and statements. They have production's addresses, so it cannot open connections.
+    /// Runs the user's schema and statements. They can name production's hosts, so it must not open connections.
     Trial,
     /// Recovers a copy that is kept.
     Copy,
@@ -69,11 +69,12 @@ const RESTORE_FILE: &str = "pgctl.conf";
 
 /// Returns the text of `postgresql.conf`. The last line for a parameter wins.
 fn configuration(purpose: Purpose, production: &BTreeMap<String, String>, own: &[(&str, &str)]) -> String {
-    // Both WAL sizes must be at least two segments, as production's minimum is. A segment has at most 1 GB.
+    // Both WAL sizes, in megabytes, are PostgreSQL's defaults unless production's minimum is higher. They must be at
+    // least two segments, as that minimum is. A segment has at most 1 GB, so 2048 is always enough.
     let production_minimum = min_wal_megabytes(production).unwrap_or(0);
     let minimum = production_minimum.clamp(80, 2048).to_string();
     let maximum = production_minimum.clamp(1024, 2048).to_string();
-    let is_listed = |name: &str| name.contains('.') || INHERITED.split(' ').any(|it| it == name);
+    let is_inherited = |name: &str| name.contains('.') || INHERITED.split(' ').any(|it| it == name);
     let production = production
         .iter()
         .map(|(name, value)| (name.as_str(), value.as_str()));
@@ -84,7 +85,7 @@ fn configuration(purpose: Purpose, production: &BTreeMap<String, String>, own: &
         ("max_wal_size", &maximum),
     ];
     let isolation = isolation();
-    settings.extend(production.filter(|(name, _)| is_listed(name)));
+    settings.extend(production.filter(|(name, _)| is_inherited(name)));
     settings.extend(isolation.iter().map(|(name, value)| (*name, value.as_str())));
     if purpose != Purpose::Copy {
         settings.extend([("fsync", "off"), ("full_page_writes", "off")]);
@@ -122,6 +123,7 @@ impl TempServer {
         let is_restored = ["backup_label", "backup_label.old"]
             .iter()
             .any(|it| self.data_dir.join(it).exists());
+        // Replay fails if it needs more replication origins than the limit allows.
         if is_restored && let Ok(name) = origin_limit_of(&self.data_dir) {
             fixed.push((name, MOST_ORIGINS));
         }

@@ -1,4 +1,7 @@
 //! A TCP stream with or without TLS.
+//!
+//! A connection between two agents can outlive the peer's certificate or the trust in its certificate authority (CA).
+//! Reading from such a connection therefore verifies the certificate again every `VERIFY_INTERVAL`.
 
 use crate::Credentials;
 use crate::not_before::is_valid_at;
@@ -27,52 +30,71 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(2);
 /// certificate is checked for each request instead, which gives a better error.
 pub struct TlsConnection {
     stream: TlsStream<TcpStream>,
-    verifier: Option<(Arc<Credentials>, Interval)>,
-    /// The CAs with which the signatures of the peer's chain were last verified.
+    /// `None` unless both ends are agents.
+    verifier: Option<PeerVerifier>,
+}
+
+/// Verifies another agent's certificate periodically.
+struct PeerVerifier {
+    credentials: Arc<Credentials>,
+    interval: Interval,
+    /// The CAs with which the signatures of the peer's chain were last verified. Each reload makes a new `Arc`.
     verified_with: Option<Arc<RootCertStore>>,
 }
 
 impl Stream {
+    /// Wraps a TLS connection. `is_between_agents` enables the periodic verification of the peer.
     pub(crate) fn tls(
         stream: impl Into<TlsStream<TcpStream>>,
         credentials: &Arc<Credentials>,
-        links_agents: bool,
+        is_between_agents: bool,
     ) -> Stream {
-        let verifier = links_agents.then(|| {
-            let mut interval = interval_at(Instant::now() + VERIFY_INTERVAL, VERIFY_INTERVAL);
-            interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            (Arc::clone(credentials), interval)
-        });
         Stream::Tls(Box::new(TlsConnection {
             stream: stream.into(),
-            verifier,
-            verified_with: None,
+            verifier: is_between_agents.then(|| PeerVerifier::new(credentials)),
         }))
     }
 }
 
 impl TlsConnection {
     fn verify_if_due(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        while let Some((credentials, interval)) = &mut self.verifier
-            && interval.poll_tick(cx).is_ready()
-        {
-            let chain = self.stream.get_ref().1.peer_certificates().unwrap_or_default();
-            let (roots, now) = (credentials.roots(), UnixTime::now());
-            // The result can change only with the CAs, or when a certificate leaves its validity period.
-            let is_current =
-                |certificate: &CertificateDer<'_>| is_valid_at(certificate, now.as_secs() * 1_000);
-            if self
-                .verified_with
-                .as_ref()
-                .is_some_and(|known| Arc::ptr_eq(known, &roots))
-                && chain.iter().all(is_current)
-            {
-                continue;
-            }
-            let verified = credentials.verify_chain(chain, now);
-            verified.map_err(|error| io::Error::new(io::ErrorKind::PermissionDenied, error))?;
-            self.verified_with = Some(roots);
+        let Some(verifier) = &mut self.verifier else {
+            return Ok(());
+        };
+        // Poll until the timer is pending, so that it wakes this task for the next tick.
+        while verifier.interval.poll_tick(cx).is_ready() {
+            let (_, session) = self.stream.get_ref();
+            verifier.verify(session.peer_certificates().unwrap_or_default())?;
         }
+        Ok(())
+    }
+}
+
+impl PeerVerifier {
+    fn new(credentials: &Arc<Credentials>) -> PeerVerifier {
+        let mut interval = interval_at(Instant::now() + VERIFY_INTERVAL, VERIFY_INTERVAL);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        PeerVerifier {
+            credentials: Arc::clone(credentials),
+            interval,
+            verified_with: None,
+        }
+    }
+
+    fn verify(&mut self, chain: &[CertificateDer<'_>]) -> io::Result<()> {
+        let (roots, now) = (self.credentials.roots(), UnixTime::now());
+        let has_same_cas = self
+            .verified_with
+            .as_ref()
+            .is_some_and(|known| Arc::ptr_eq(known, &roots));
+        let is_current = |certificate: &CertificateDer<'_>| is_valid_at(certificate, now.as_secs() * 1_000);
+        // The result can change only with the CAs, or when a certificate leaves its validity period.
+        if has_same_cas && chain.iter().all(is_current) {
+            return Ok(());
+        }
+        let verified = self.credentials.verify_chain(chain, now);
+        verified.map_err(|error| io::Error::new(io::ErrorKind::PermissionDenied, error))?;
+        self.verified_with = Some(roots);
         Ok(())
     }
 }

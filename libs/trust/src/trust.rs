@@ -59,29 +59,31 @@ impl Trust {
         let Some(credentials) = &self.credentials else {
             return Ok((Stream::Plain(stream), Caller::unauthenticated()));
         };
-        let handshake = async {
-            // Peek at the first byte to tell TLS from plaintext.
-            let mut first = [0];
-            let has_data = stream.peek(&mut first).await? > 0;
-            match has_data {
-                true if first[0] == HANDSHAKE => {
-                    let (stream, caller) = credentials.accept(stream).await?;
-                    Ok((
-                        Stream::tls(stream, credentials, caller.role == Role::Agent),
-                        caller,
-                    ))
-                }
-                true if self.plaintext => Ok((Stream::Plain(stream), Caller::unauthenticated())),
-                true => {
-                    refuse(stream).await?;
-                    Err(io::Error::other("client did not use TLS"))
-                }
-                false => Err(io::ErrorKind::UnexpectedEof.into()),
-            }
-        };
-        tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, self.negotiate(stream, credentials))
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    }
+
+    /// Accepts TLS or, if that is allowed, plaintext. The client's first byte shows which one it uses.
+    async fn negotiate(
+        &self,
+        stream: TcpStream,
+        credentials: &Arc<Credentials>,
+    ) -> io::Result<(Stream, Caller)> {
+        let mut first = [0];
+        if stream.peek(&mut first).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if first[0] == HANDSHAKE {
+            let (stream, caller) = credentials.accept(stream).await?;
+            let is_between_agents = caller.role == Role::Agent;
+            return Ok((Stream::tls(stream, credentials, is_between_agents), caller));
+        }
+        if self.plaintext {
+            return Ok((Stream::Plain(stream), Caller::unauthenticated()));
+        }
+        refuse(stream).await?;
+        Err(io::Error::other("client did not use TLS"))
     }
 }
 
@@ -110,15 +112,15 @@ pub fn authentication_error(error: &(dyn Error + 'static)) -> Option<&'static st
         ),
     ];
     let causes = std::iter::successors(Some(error), |error| (*error).source());
-    let texts = causes.map(ToString::to_string);
-    texts
-        .flat_map(|text| {
-            MESSAGES
-                .into_iter()
-                .filter(move |(pattern, _)| text.contains(pattern))
-        })
-        .map(|(_, meaning)| meaning)
-        .next()
+    for cause in causes {
+        let text = cause.to_string();
+        for (pattern, message) in MESSAGES {
+            if text.contains(pattern) {
+                return Some(message);
+            }
+        }
+    }
+    None
 }
 
 /// Rejects a plaintext client with an HTTP/2 GOAWAY frame that has the code INADEQUATE_SECURITY (RFC 9113, 6.8).
