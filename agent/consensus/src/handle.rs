@@ -1,4 +1,8 @@
-//! Implements the [`Consensus`] trait. Proposals are forwarded to the current Raft leader.
+//! The agent's handle to Raft. It implements the [`Consensus`] trait, through which the rest of the agent reads the
+//! replicated cluster state and proposes changes. Proposals are forwarded to the current Raft leader.
+//!
+//! A *recovery* (`pgctl recover`) forms a new cluster from the survivors of a lost majority. The *core* is openraft's
+//! main task.
 
 use super::change::Change;
 use super::channels::CallError;
@@ -172,11 +176,12 @@ impl ConsensusHandle {
                     },
                 });
             }
-            // The first attempt goes to the known leader. If there is none, or it is this node, try to apply the change
-            // locally, which fails unless this node leads.
+            // The first attempt goes to the known leader, and retries to the guesses, if there are any.
             let guess = guesses.next().filter(|_| has_attempted);
             has_attempted = true;
-            let outcome = match guess.or(self.node.raft_leader()) {
+            let target = guess.or(self.node.raft_leader());
+            // Without another node to ask, try to apply the change locally, which fails unless this node leads.
+            let outcome = match target {
                 Some(leader) if leader != self.node.id() => {
                     self.forward(leader, &change, remaining.min(attempt_timeout))
                         .await

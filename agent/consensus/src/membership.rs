@@ -73,45 +73,58 @@ async fn reconcile_once(node: &Node) -> Result<bool, ProposalFailure> {
     let metrics = node.metrics();
     let state = node.view.state();
     for step in pending_steps(&state, &metrics) {
-        let done = match step {
-            MembershipStep::FinishJointChange => {
-                // An empty change makes openraft leave the joint configuration.
-                change(node, &metrics, ChangeMembers::AddVoterIds(BTreeSet::new()))
-                    .await
-                    .map(|()| true)?
-            }
-            MembershipStep::Remove { node: removed } => {
-                let is_voter = metrics
-                    .membership_config
-                    .membership()
-                    .voter_ids()
-                    .any(|id| id == removed.0);
-                // A voter first becomes a learner, which a later round removes.
-                let members = match is_voter {
-                    true => ChangeMembers::RemoveVoters([removed.0].into()),
-                    false => ChangeMembers::RemoveNodes([removed.0].into()),
-                };
-                change(node, &metrics, members).await.map(|()| true)?
-            }
-            MembershipStep::Promote { node: ready } => match state.members.get(&ready) {
-                Some(member) => promote(node, ready, member).await?,
-                None => false,
-            },
-            MembershipStep::Admit { node: new } => match state.members.get(&new) {
-                Some(member) if agent_responds(node, new, member).await => {
-                    tracing::info!(node = %new, name = member.name, "adding node to the Raft group");
-                    let nodes = BTreeMap::from([(new.0, RaftNode::from(member))]);
-                    change(node, &metrics, ChangeMembers::AddNodes(nodes)).await?;
-                    true
-                }
-                _ => false,
-            },
-        };
-        if done {
+        if try_step(node, &state, &metrics, step).await? {
             return Ok(true);
         }
     }
     Ok(false)
+}
+
+/// Performs `step`. Returns `false` if it is not possible now, for example because the node does not respond.
+async fn try_step(
+    node: &Node,
+    state: &ClusterState,
+    metrics: &RaftMetrics<RaftTypes>,
+    step: MembershipStep,
+) -> Result<bool, ProposalFailure> {
+    match step {
+        MembershipStep::FinishJointChange => {
+            // An empty change makes openraft leave the joint configuration.
+            change(node, metrics, ChangeMembers::AddVoterIds(BTreeSet::new())).await?;
+            Ok(true)
+        }
+        MembershipStep::Remove { node: removed } => {
+            change(node, metrics, removal_change(metrics, removed)).await?;
+            Ok(true)
+        }
+        MembershipStep::Promote { node: ready } => match state.members.get(&ready) {
+            Some(member) => promote(node, ready, member).await,
+            None => Ok(false),
+        },
+        MembershipStep::Admit { node: new } => match state.members.get(&new) {
+            Some(member) if agent_responds(node, new, member).await => {
+                tracing::info!(node = %new, name = member.name, "adding node to the Raft group");
+                let nodes = BTreeMap::from([(new.0, RaftNode::from(member))]);
+                change(node, metrics, ChangeMembers::AddNodes(nodes)).await?;
+                Ok(true)
+            }
+            _ => Ok(false),
+        },
+    }
+}
+
+/// Returns the next change toward the removal of `removed`. A voter first becomes a learner, which a later round
+/// removes.
+fn removal_change(metrics: &RaftMetrics<RaftTypes>, removed: NodeId) -> ChangeMembers<u64, RaftNode> {
+    let is_voter = metrics
+        .membership_config
+        .membership()
+        .voter_ids()
+        .any(|id| id == removed.0);
+    match is_voter {
+        true => ChangeMembers::RemoveVoters([removed.0].into()),
+        false => ChangeMembers::RemoveNodes([removed.0].into()),
+    }
 }
 
 /// Lists the steps for each difference between the Raft group and the replicated state.
@@ -232,8 +245,9 @@ async fn promote(node: &Node, learner: NodeId, member: &Member) -> Result<bool, 
     Ok(true)
 }
 
-/// Probes the port that carries lease renewals, and records a failure as an event, once. A voter that cannot renew the
-/// lease would enlarge the majority without ever being part of it.
+/// Probes the port through which the PostgreSQL primary renews its lease (its permission to accept writes), and records
+/// a failure as an event, once. A voter that cannot renew the lease would enlarge the majority without ever being part
+/// of it.
 async fn is_reachable_by_udp(node: &Node, member: &Member) -> Result<bool, ProposalFailure> {
     let peer = member.peer.clone();
     let failures = tokio::task::spawn_blocking(move || proto::reachability::check(&[], &peer)).await;

@@ -142,17 +142,21 @@ impl Node {
     /// an entry of its own term. Only then is its state at least as new as any state ever exposed.
     pub fn leads(&self) -> bool {
         let metrics = self.metrics();
-        metrics.running_state.is_ok()
-            && self.disk.write_error().is_none()
-            && metrics.state == ServerState::Leader
-            && metrics.vote.leader_id.node_id == self.id().0
-            && (self.is_sole_voter(&metrics)
-                || metrics
-                    .last_quorum_acked
-                    .is_some_and(|acked| acked.elapsed() < self.instance().lease))
-            && metrics
-                .last_applied
-                .is_some_and(|applied| applied.leader_id == metrics.vote.leader_id)
+        let is_working = metrics.running_state.is_ok() && self.disk.write_error().is_none();
+        let is_elected =
+            metrics.state == ServerState::Leader && metrics.vote.leader_id.node_id == self.id().0;
+        let has_applied_own_entry = metrics
+            .last_applied
+            .is_some_and(|applied| applied.leader_id == metrics.vote.leader_id);
+        is_working && is_elected && self.has_recent_majority(&metrics) && has_applied_own_entry
+    }
+
+    /// Returns whether a majority has replied to this leader within its Raft lease.
+    fn has_recent_majority(&self, metrics: &RaftMetrics<RaftTypes>) -> bool {
+        self.is_sole_voter(metrics)
+            || metrics
+                .last_quorum_acked
+                .is_some_and(|acked| acked.elapsed() < self.instance().lease)
     }
 
     /// Returns whether this node leads or has recently heard from a leader. [`Node::raft_leader`] can name a dead one.

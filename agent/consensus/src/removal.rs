@@ -185,23 +185,41 @@ async fn transfer_leadership(node: &Node, responding: &BTreeSet<NodeId>) -> Prop
     }
 }
 
-/// Keeps `Node::own_membership` up to date. Raft sends nothing to a node that was down during its removal, so the node
-/// has to ask the other members.
+/// Keeps `Node::own_membership` up to date, and records a removal in the state directory.
 pub(super) async fn watch_own_membership(node: Arc<Node>, context: Arc<RpcContext>) {
     let marker = context.config.state_dir.join(REMOVED_FILE);
     if marker.exists() {
         return mark_removed(&node);
     }
+    if wait_for_removal(&node, &context).await == WatchEnd::RaftStopped {
+        return;
+    }
+    mark_removed(&node);
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || durable::replace(&marker, b"")).await {
+        tracing::warn!(%error, "could not record the removal in the state directory");
+    }
+}
+
+/// Why `wait_for_removal` has returned.
+#[derive(PartialEq, Eq)]
+enum WatchEnd {
+    Removed,
+    RaftStopped,
+}
+
+/// Confirms this node's membership until the node is removed or Raft stops. Raft sends nothing to a node that was down
+/// during its removal, so the node also has to ask the other members.
+async fn wait_for_removal(node: &Node, context: &RpcContext) -> WatchEnd {
     let me = node.id();
     let mut next_check = Instant::now();
     loop {
         if node.shutting_down.load(Ordering::SeqCst) || node.stopped().is_some() {
-            return;
+            return WatchEnd::RaftStopped;
         }
         let state = node.view.state();
         let is_due = Instant::now() >= next_check || !node.is_in_contact();
-        if state.was_removed(me) || (is_due && is_excluded(&node, &context, &state).await) {
-            break;
+        if state.was_removed(me) || (is_due && is_excluded(node, context, &state).await) {
+            return WatchEnd::Removed;
         }
         if state.cluster_id.is_empty() {
             // The log has not been applied yet, so there was no member to ask.
@@ -212,40 +230,42 @@ pub(super) async fn watch_own_membership(node: Arc<Node>, context: Arc<RpcContex
             next_check = Instant::now() + SUCCESSOR_CHECK_INTERVAL;
         }
         node.own_membership.send_replace(Membership::Member);
-        // Wait for the next check, or until the replicated state shows the removal. `Ok(false)` means that the state
-        // channel has closed.
+        // Wait for the next check, or until the replicated state shows the removal.
         let mut states = node.view.watch();
-        let removed = async { states.wait_for(|state| state.was_removed(me)).await.is_ok() };
-        if tokio::time::timeout(MEMBERSHIP_CHECK_INTERVAL, removed).await == Ok(false) {
-            return;
+        let is_channel_closed = async { states.wait_for(|state| state.was_removed(me)).await.is_err() };
+        if tokio::time::timeout(MEMBERSHIP_CHECK_INTERVAL, is_channel_closed).await == Ok(true) {
+            return WatchEnd::RaftStopped;
         }
-    }
-    mark_removed(&node);
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || durable::replace(&marker, b"")).await {
-        tracing::warn!(%error, "could not record the removal in the state directory");
     }
 }
 
-/// Returns whether another agent knows that this node was removed, or was left out of a recovery. If a recovery
-/// includes this node, commits to it.
+/// Returns whether any other member knows that this node no longer belongs to the cluster. See `check_with_member` for
+/// a side effect.
 async fn is_excluded(node: &Node, context: &RpcContext, state: &ClusterState) -> bool {
-    let (me, cluster_id) = (node.id(), &node.identity.cluster_id);
+    let me = node.id();
     let others = state.members.iter().filter(|(id, _)| **id != me);
-    let checks = others.map(|(_, member)| async move {
-        let Some(reply) = greet(node, member).await else {
-            return false;
-        };
-        let is_listed = reply.member_ids.contains(&me.0);
-        if !reply.former_cluster_ids.contains(cluster_id) {
-            // Node IDs are never reused, so an ID that is known to be assigned but is not listed has been removed.
-            return reply.cluster_id == *cluster_id && me.0 < reply.next_node_id && !is_listed;
-        }
-        if is_listed && let Err(error) = recovery::follow(context, &member.peer).await {
-            tracing::warn!(%error, node = member.name, "could not join the recovered cluster");
-        }
-        !is_listed
-    });
+    let checks = others.map(|(_, member)| check_with_member(node, context, member));
     join_all(checks).await.contains(&true)
+}
+
+/// Returns whether `member` knows that this node was removed, or was left out of a *recovery*: the new cluster that
+/// `pgctl recover` forms after a lost majority. If a recovery includes this node, commits this node to it.
+async fn check_with_member(node: &Node, context: &RpcContext, member: &Member) -> bool {
+    let (me, cluster_id) = (node.id(), &node.identity.cluster_id);
+    let Some(reply) = greet(node, member).await else {
+        return false;
+    };
+    let is_listed = reply.member_ids.contains(&me.0);
+    let was_recovered = reply.former_cluster_ids.contains(cluster_id);
+    if !was_recovered {
+        // Node IDs are never reused, so an ID that is known to be assigned but is not listed has been removed.
+        let knows_this_node = reply.cluster_id == *cluster_id && me.0 < reply.next_node_id;
+        return knows_this_node && !is_listed;
+    }
+    if is_listed && let Err(error) = recovery::follow(context, &member.peer).await {
+        tracing::warn!(%error, node = member.name, "could not join the recovered cluster");
+    }
+    !is_listed
 }
 
 fn mark_removed(node: &Node) {

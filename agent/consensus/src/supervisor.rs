@@ -150,15 +150,14 @@ async fn move_leadership_off_primary(node: &Node) -> bool {
         && state.settings.timing.promise() < ELECTION_TIME;
     // The successor is chosen by log length, and in an idle cluster a dead node has the whole log too. Check its
     // heartbeat as well.
-    let is_alive = |to: &agent_core::ids::NodeId| {
-        let answered = metrics.heartbeat.as_ref().and_then(|all| *all.get(&to.0)?);
-        answered.is_some_and(|at| openraft::Instant::elapsed(&*at) < CHECK_INTERVAL)
-    };
-    let Some(successor) = best_successor(&metrics, node.id())
-        .filter(|to| election_would_delay_failover && is_settled && is_alive(to))
-    else {
+    let Some(successor) = best_successor(&metrics, node.id()) else {
         return false;
     };
+    let last_heartbeat = metrics.heartbeat.as_ref().and_then(|all| *all.get(&successor.0)?);
+    let is_alive = last_heartbeat.is_some_and(|at| openraft::Instant::elapsed(&*at) < CHECK_INTERVAL);
+    if !(election_would_delay_failover && is_settled && is_alive) {
+        return false;
+    }
     tracing::info!(to = %successor, "transferring Raft leadership away from the primary");
     tokio::time::timeout(PROBE_TIMEOUT, node.raft().trigger().transfer_leader(successor.0))
         .await

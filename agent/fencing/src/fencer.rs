@@ -179,38 +179,15 @@ impl Shared {
         let mut logged_at: Option<Instant> = None;
         loop {
             let request = self.next_request();
-            // After a clean shutdown, processes that cannot acknowledge a commit are left to exit on their own.
-            let may_finish = request.clean_end.is_some() && (control.is_only_finishing)();
-            let queued_for = request.at.map(|at| at.elapsed()).unwrap_or_default();
-            let outcome = if may_finish {
-                Ok(KillOutcome::default())
-            } else {
-                (control.kill)(KILL_TIMEOUT)
-            };
-            let epoch = request.epoch;
-            match outcome {
+            match execute(control, request) {
                 Ok(outcome) => {
-                    let took = request.at.map(|at| at.elapsed()).unwrap_or_default();
-                    if may_finish {
-                        let took = format!("{took:.1?}");
-                        tracing::info!(%epoch, %took, "the server was shut down");
-                    } else {
-                        log_kill(epoch, outcome, queued_for, took);
-                    }
-                    // Keep the request time only if another request has arrived meanwhile.
-                    let mut newest = self.lock();
-                    newest.at = newest.at.filter(|_| newest.number > request.number);
-                    drop(newest);
-                    (pause, logged_at) = (MIN_RETRY_DELAY, None);
-                    self.fenced.send_replace(FenceOutcome {
-                        epoch,
-                        took,
-                        clean_end: request.clean_end.filter(|_| may_finish),
-                        request: request.number,
-                    });
+                    self.complete(outcome);
+                    pause = MIN_RETRY_DELAY;
+                    logged_at = None;
                 }
                 Err(why) => {
                     if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+                        let epoch = request.epoch;
                         tracing::error!(%epoch, why = why.to_string(), "could not verify that the server has stopped; no fence receipt is issued");
                         logged_at = Some(Instant::now());
                     }
@@ -219,6 +196,17 @@ impl Shared {
                 }
             }
         }
+    }
+
+    /// Publishes the outcome of a request.
+    fn complete(&self, outcome: FenceOutcome) {
+        let mut newest = self.lock();
+        // Keep the request time only if another request has arrived meanwhile.
+        if newest.number <= outcome.request {
+            newest.at = None;
+        }
+        drop(newest);
+        self.fenced.send_replace(outcome);
     }
 
     /// Blocks until there is a request that has not been completed, and returns it.
@@ -231,6 +219,33 @@ impl Shared {
             request = self.wake.wait(request).unwrap_or_else(PoisonError::into_inner);
         }
     }
+}
+
+/// Makes one attempt to stop the server, and logs a success.
+fn execute(control: &ServerControl, request: FenceRequest) -> Result<FenceOutcome, KillError> {
+    let epoch = request.epoch;
+    let since_request = || request.at.map(|at| at.elapsed()).unwrap_or_default();
+    // After a clean shutdown, processes that cannot acknowledge a commit are left to exit on their own.
+    if request.clean_end.is_some() && (control.is_only_finishing)() {
+        let took = since_request();
+        tracing::info!(%epoch, took = %format!("{took:.1?}"), "the server was shut down");
+        return Ok(FenceOutcome {
+            epoch,
+            took,
+            clean_end: request.clean_end,
+            request: request.number,
+        });
+    }
+    let queued_for = since_request();
+    let killed = (control.kill)(KILL_TIMEOUT)?;
+    let took = since_request();
+    log_kill(epoch, killed, queued_for, took);
+    Ok(FenceOutcome {
+        epoch,
+        took,
+        clean_end: None,
+        request: request.number,
+    })
 }
 
 /// Logs a successful kill, whose request waited for `queued_for` and was completed after `took`.

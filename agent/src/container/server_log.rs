@@ -28,10 +28,12 @@ impl Forwarder {
     /// Copies everything that the server in `data_dir` logs from now on.
     pub(super) fn start(data_dir: &Path) -> io::Result<Forwarder> {
         let mut logs = Logs::at_end(data_dir);
-        let ((stop, stopped), (running, ended)) = (mpsc::channel(), mpsc::channel());
+        let (stop, stopped) = mpsc::channel();
+        let (running, ended) = mpsc::channel();
         std::thread::Builder::new()
             .name("server-log".to_owned())
             .spawn(move || {
+                // Dropping this sender at the end of the thread disconnects `ended`.
                 let _running = running;
                 loop {
                     let is_last = stopped.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout);
@@ -80,6 +82,7 @@ impl Logs {
 
     /// Lists the default log directory, and the current files of any other `log_directory`.
     fn paths(&self) -> Vec<PathBuf> {
+        // The default directory is next to the data directory, and has its name with the suffix `.log`.
         let mut directory = self.data_dir.clone().into_os_string();
         directory.push(".log");
         let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();

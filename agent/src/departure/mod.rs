@@ -1,7 +1,12 @@
-//! What an agent does once its node has left pgctl: it ends the fencing, converts the server, and reports the result.
+//! What an agent does once its node has *left* pgctl (`pgctl leave`): it converts the server to plain PostgreSQL, or
+//! sets its data aside, and reports the result.
 //!
-//! The managing agent writes a [`Record`] and executes itself again. An agent that finds the record has neither Raft nor
-//! a lease, so it promotes and kills nothing. Once the record has a result, it no longer touches the server.
+//! It first ends the *fencing*, which stops a primary that has lost its *lease* (its permission to accept writes). That
+//! consists of the *guard*, a process that kills or freezes the server, and the *kernel lease*, an nftables packet
+//! filter.
+//!
+//! The managing agent writes a [`Record`] and executes itself again. An agent that finds the record has neither Raft
+//! nor a lease, so it promotes and kills nothing. Once the record has a result, it no longer touches the server.
 
 mod record;
 mod service;
@@ -29,7 +34,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tonic::{Code, Request, Response, Status};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Later than this, an operator may have promoted another server, so no server is started.
+/// For how long after the cluster began to leave a stopped server may be started. Later, an operator may have promoted
+/// another server.
 const START_PERIOD_MS: u64 = 120_000;
 
 /// Opens the server for a process that does not manage it.
@@ -46,7 +52,9 @@ pub(crate) fn end_fencing(config: &NodeConfig, postgres: &Postgres) -> anyhow::R
     let state_dir = &config.node.state_dir;
     agent_fencing::guard::retire(state_dir).context("could not stop the guard")?;
     let table = TableId::new(postgres.listen, state_dir);
+    // With the policy `Off`, this only removes the table.
     KernelLeaseSetup::start(FencePolicy::Off, table, agent_fencing::clock::read)?;
+    // The guard may have frozen the server.
     let (cluster, node) = (&config.cluster.name, &config.node.name);
     agent_postgres::TreeKiller::for_server(cluster, node, &postgres.data_dir, state_dir).thaw();
     Ok(())
@@ -57,11 +65,9 @@ pub(crate) fn end_fencing(config: &NodeConfig, postgres: &Postgres) -> anyhow::R
 /// # Errors
 /// Fails if the agent's port cannot be served.
 pub fn run(config: &NodeConfig, record: Record) -> anyhow::Result<()> {
-    // The guard's deadline is running.
-    if let Some(postgres) = config
-        .postgres
-        .as_ref()
-        .filter(|_| record.status.result.is_none())
+    // Do this first, because nothing renews the lease anymore, and the guard kills the server when it expires.
+    if let Some(postgres) = &config.postgres
+        && record.status.result.is_none()
     {
         end_fencing(config, postgres)?;
     }
@@ -78,6 +84,7 @@ pub fn run(config: &NodeConfig, record: Record) -> anyhow::Result<()> {
             let mut stop = signal(kind)?;
             stops.push(Box::pin(async move { stop.recv().await }));
         }
+        // Installing a handler keeps a reload from terminating this process.
         let _hangups = signal(SignalKind::hangup())?;
         let status = Arc::new(Mutex::new(record.status.clone()));
         notify::ready("this node has left pgctl");
@@ -94,9 +101,10 @@ pub fn run(config: &NodeConfig, record: Record) -> anyhow::Result<()> {
 async fn complete(config: &NodeConfig, mut record: Record, status: &Mutex<DepartureStatus>) {
     let mut is_configured = false;
     while record.status.result.is_none() {
+        // Work on a copy, so that a result counts only once it is on disk.
         let mut next = record.clone();
         let attempt = async {
-            next.status.result = Some(Box::pin(work(config, &mut next, &mut is_configured)).await?);
+            next.status.result = Some(Box::pin(attempt_work(config, &mut next, &mut is_configured)).await?);
             next.write(&config.node.state_dir)
                 .context("could not record the result")
         };
@@ -115,33 +123,28 @@ async fn complete(config: &NodeConfig, mut record: Record, status: &Mutex<Depart
     }
 }
 
-/// Returns the description of the result.
-async fn work(config: &NodeConfig, record: &mut Record, is_configured: &mut bool) -> anyhow::Result<String> {
+/// Makes one attempt at the work in `record`, and returns the description of the result. `is_configured` keeps later
+/// attempts from rewriting the configuration.
+async fn attempt_work(
+    config: &NodeConfig,
+    record: &mut Record,
+    is_configured: &mut bool,
+) -> anyhow::Result<String> {
     let Some(postgres) = &config.postgres else {
         return Ok("the witness has stopped voting".to_owned());
     };
     let instance = open_server(config, postgres)?;
     let server = instance.lifecycle();
     let Work::Convert { plain, since } = &record.work else {
-        server.stop_completely().await?;
-        if !instance.data_directory().has_data() {
-            return Ok("there is no data directory".to_owned());
-        }
-        let aside = instance
-            .data_directory()
-            .set_data_aside("This node has left its cluster.")?;
-        return Ok(format!(
-            "the server is stopped, and its data is in \"{}\"",
-            aside.display()
-        ));
+        return stop_and_set_data_aside(&instance).await;
     };
     if !*is_configured {
         server.configure_plain(plain).await?;
         *is_configured = true;
     }
-    let is_recent = agent_ports::wall_time::stamp().0.abs_diff(since.0) < START_PERIOD_MS;
-    server.complete_plain(plain, is_recent).await?;
-    // The kernel may still have attributed the table to the previous process at the first attempt.
+    let may_start = agent_ports::wall_time::stamp().0.abs_diff(since.0) < START_PERIOD_MS;
+    server.complete_plain(plain, may_start).await?;
+    // Repeat this, because at the start the nftables table may still have belonged to the previous agent process.
     end_fencing(config, postgres)?;
     let unit = config
         .node
@@ -158,6 +161,22 @@ async fn work(config: &NodeConfig, record: &mut Record, is_configured: &mut bool
     Ok(format!("{role} at {}", postgres.advertise))
 }
 
+/// Stops the server, renames its data directory, and returns the description of the result.
+async fn stop_and_set_data_aside(instance: &Instance) -> anyhow::Result<String> {
+    instance.lifecycle().stop_completely().await?;
+    if !instance.data_directory().has_data() {
+        return Ok("there is no data directory".to_owned());
+    }
+    let aside = instance
+        .data_directory()
+        .set_data_aside("This node has left its cluster.")?;
+    Ok(format!(
+        "the server is stopped, and its data is in \"{}\"",
+        aside.display()
+    ))
+}
+
+/// Serves `status` to `pgctl leave`, and rejects the other `pgctl` commands.
 async fn serve(config: &NodeConfig, status: Arc<Mutex<DepartureStatus>>) -> anyhow::Result<()> {
     let trust = crate::credentials::trust(&config.security)?;
     let listener = tokio::net::TcpListener::from_std(take_over("peer.listen", config.peer.listen)?)?;

@@ -52,15 +52,8 @@ impl DepartureService {
     /// Waits until the cluster leaves, and restarts the agent as one that has left.
     pub async fn follow(self) {
         let departure = self.wait_for_departure().await;
-        let (state, started) = (self.node.consensus.state(), Instant::now());
-        while departure.primary != self.node.id()
-            && started.elapsed() < PRIMARY_TIMEOUT
-            && !self
-                .ask(&state, departure.primary)
-                .await
-                .is_some_and(|it| it.has_left)
-        {
-            tokio::time::sleep(POLL_INTERVAL).await;
+        if departure.primary != self.node.id() {
+            self.wait_until_primary_has_left(departure.primary).await;
         }
         while let Err(error) = self.hand_over(Some(&departure)).await {
             tracing::error!(%error, "could not record that this node leaves; retrying");
@@ -68,6 +61,18 @@ impl DepartureService {
         }
     }
 
+    /// Waits for at most `PRIMARY_TIMEOUT`.
+    async fn wait_until_primary_has_left(&self, primary: NodeId) {
+        let (state, started) = (self.node.consensus.state(), Instant::now());
+        while started.elapsed() < PRIMARY_TIMEOUT {
+            if self.ask(&state, primary).await.is_some_and(|it| it.has_left) {
+                return;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the cluster's departure, once the Raft log or another member has one.
     async fn wait_for_departure(&self) -> Departure {
         let mut states = self.node.consensus.watch();
         loop {
@@ -160,6 +165,7 @@ impl DepartureService {
         Ok(())
     }
 
+    /// Builds the reply to `pgctl leave`. Its field `roles` has the whole departure as JSON, for other agents.
     fn describe(&self, state: &ClusterState, departure: Option<&Departure>) -> DepartureStatus {
         let kept = departure.filter(|it| !it.sets_data_aside);
         DepartureStatus {
@@ -181,6 +187,21 @@ impl DepartureService {
                 .unwrap_or_default(),
             ..DepartureStatus::default()
         }
+    }
+
+    /// Commits the cluster's `departure`, on which each agent then acts. Without one, only this node leaves.
+    async fn begin_leaving(&self, departure: Option<Departure>) -> Result<(), Status> {
+        let Some(departure) = departure else {
+            return self
+                .hand_over(None)
+                .await
+                .map_err(|error| Status::internal(error.to_string()));
+        };
+        let command = Command::Leave {
+            departure: Box::new(departure),
+        };
+        let proposed = self.node.consensus.propose(command, PROPOSAL_TIMEOUT).await;
+        proposed.map(drop).map_err(agent_api::from_propose_error)
     }
 
     /// Checks that the cluster can leave, and assigns the roles. `only_this_node` is `pgctl leave --node`.
@@ -232,22 +253,8 @@ impl departure_server::Departure for DepartureService {
             Some(departure) => Some(departure.clone()),
             None => Some(self.plan(&state, only_this_node).await?),
         };
-        match departure.clone() {
-            _ if dry_run => {}
-            Some(departure) => {
-                let command = Command::Leave {
-                    departure: Box::new(departure),
-                };
-                self.node
-                    .consensus
-                    .propose(command, PROPOSAL_TIMEOUT)
-                    .await
-                    .map_err(agent_api::from_propose_error)?;
-            }
-            None => self
-                .hand_over(None)
-                .await
-                .map_err(|error| Status::internal(error.to_string()))?,
+        if !dry_run {
+            self.begin_leaving(departure.clone()).await?;
         }
         let has_begun = !dry_run || state.departure.is_some();
         Ok(Response::new(DepartureStatus {

@@ -55,7 +55,12 @@ impl DiagnosticsService {
     ) -> Result<String, PartError> {
         let work = async {
             let permit = self.readers.clone().acquire_owned().await;
-            let result = tokio::task::spawn_blocking(move || (read(), permit).0).await;
+            let result = tokio::task::spawn_blocking(move || {
+                // The thread keeps the permit even after a timeout.
+                let _permit = permit;
+                read()
+            })
+            .await;
             result.map_err(std::io::Error::from)?
         };
         let result = tokio::time::timeout(PART_TIMEOUT, work).await;
@@ -115,13 +120,16 @@ fn operating_system() -> String {
 
 fn read_server_log(data_dir: &Path) -> Result<String, PartError> {
     let files = log_files::recent(data_dir);
+    if files.is_empty() {
+        return Err(PartError::NoLog);
+    }
     let mut text = String::new();
     for path in &files {
         let log = log_files::as_text(path, os_account::read_log(path, 0)?);
         let filtered = server_log::filter(&log);
         text += &format!("# {}\n{}", path.display(), last_lines(&filtered, LOG_BYTES));
     }
-    Some(text).filter(|_| !files.is_empty()).ok_or(PartError::NoLog)
+    Ok(text)
 }
 
 /// Returns the complete lines within the last `bytes` of `text`. A partial line could lack the keyword by which its

@@ -37,8 +37,7 @@ struct RunningActions {
 impl ActionTask {
     /// Starts the actions that `rule` decided. Must not be called while a task is running.
     pub(super) fn begin(&mut self, node: &Arc<Node>, rule: &str, actions: Vec<NodeAction>) {
-        // Use the first action that has a description. Background actions have an empty one.
-        let description = actions.iter().map(describe_action).find(|name| !name.is_empty());
+        let description = actions.iter().find_map(describe_action);
         let task = run_actions(node.clone(), rule.to_owned(), actions);
         self.0 = Some(RunningActions {
             description: description.unwrap_or("an action"),
@@ -94,8 +93,7 @@ async fn run_actions(node: Arc<Node>, rule: String, actions: Vec<NodeAction>) ->
     let Ok(server) = server_of(&node) else {
         return PAUSE_AFTER_FAILURE;
     };
-    // An empty description marks an action that only starts background work.
-    let in_background = actions.iter().all(|action| describe_action(action).is_empty());
+    let in_background = actions.iter().all(|action| describe_action(action).is_none());
     for action in actions {
         if let Err(error) = perform(&node, server, action).await {
             if !matches!(error, PerformError::Reinit(ReinitError::StillBlocked(_))) {
@@ -129,9 +127,9 @@ pub(super) fn fence_now(node: &Arc<Node>, actions: Vec<NodeAction>) {
     });
 }
 
-/// Describes an action. Returns an empty string for actions that run as a separate job or background task.
-fn describe_action(action: &NodeAction) -> &'static str {
-    match action {
+/// Describes an action. Returns `None` for actions that only start a separate job or background task.
+fn describe_action(action: &NodeAction) -> Option<&'static str> {
+    let description = match action {
         NodeAction::SetDataAside { .. } => "setting the data directory aside",
         NodeAction::Start { .. } | NodeAction::StartSocketOnly { .. } => "server startup",
         NodeAction::Configure { .. } => "a configuration change",
@@ -154,6 +152,7 @@ fn describe_action(action: &NodeAction) -> &'static str {
         | NodeAction::MarkSync { .. }
         | NodeAction::Propose(_)
         | NodeAction::RestoreInPlace { .. }
-        | NodeAction::PutBack { .. } => "",
-    }
+        | NodeAction::PutBack { .. } => return None,
+    };
+    Some(description)
 }

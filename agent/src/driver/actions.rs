@@ -7,8 +7,9 @@
 //! Operations on the server exclude each other through `operation_lock`. That lock also holds the configuration known
 //! to be in effect. An operation that may change it clears it first, so that after a failure it counts as unknown.
 //!
-//! Actions record their `Outcome` for later decisions. `set_data_state(lineage, broken)` also stores two facts on disk:
-//! the epoch whose timeline history the data directory is known to follow, and whether a rewind or copy is unfinished.
+//! Actions record their `Outcome` for later decisions. The `mark_*` methods of `Node` also store on disk whether the
+//! data directory is usable, and which epoch's timeline history it follows. An *epoch* is the numbered period of one
+//! primary.
 
 pub(super) mod background;
 pub(super) mod proposals;
@@ -82,19 +83,7 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
         NodeAction::ForgetLaterTimelines => forget_later_timelines(node, server).await,
         NodeAction::Promote { grant, conf } => promote(node, server, grant, conf).step("promote").await,
         NodeAction::Fence { epoch, why } => {
-            // A clean start or stop also ends an epoch, with the server already shut down. That is logged at the level
-            // INFO, and any other fence as a warning.
-            let running = server.instance.postmaster().borrow().is_some();
-            warn_if!(running || node.gate_open(epoch), %epoch, why, "fencing the server");
-            let stop_reason = StopReason::of_fence(node, epoch, &why);
-            node.lease.stop_renewing(epoch);
-            // A process in uninterruptible sleep can delay the fence for as long as its disk stalls. The loop must
-            // continue meanwhile.
-            let fenced = server.fencer.kill_server(epoch).step("fence the server");
-            let _ = tokio::time::timeout(FENCE_TIMEOUT, fenced).await;
-            if let Some(stop_reason) = stop_reason {
-                stop_reason.record(node, server).await;
-            }
+            fence(node, server, epoch, &why).await;
             Ok(())
         }
         // Stop a server that must not run on this node.
@@ -161,19 +150,7 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
             Ok(())
         }
         NodeAction::KeepRestored { .. } => restore::keep_restored_data(node).await,
-        NodeAction::MarkDiverged { why } => {
-            // While the disk is slow, observations repeat what the directory had before the mark.
-            if !server.instance.observer().mark_diverged(&why).await? {
-                return Ok(());
-            }
-            tracing::error!(
-                why,
-                "the data directory has diverged and cannot be used until it is rewound"
-            );
-            let text = format!("PostgreSQL was promoted or started as a primary outside pgctl: {why}");
-            record_event(node, EventKind::PromotedOutsidePgctl, text);
-            Ok(())
-        }
+        NodeAction::MarkDiverged { why } => mark_diverged(node, server, &why).await,
         NodeAction::Propose(command) => {
             spawn_background(
                 node,
@@ -185,6 +162,39 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
     }
 }
 
+/// Ends `epoch` because of `why`: stops renewing its lease, kills the server, and records the reason.
+async fn fence(node: &Arc<Node>, server: &ManagedServer, epoch: Epoch, why: &str) {
+    // A clean start or stop also ends an epoch, with the server already shut down. That is logged at the level INFO,
+    // and any other fence as a warning.
+    let running = server.instance.postmaster().borrow().is_some();
+    warn_if!(running || node.gate_open(epoch), %epoch, why, "fencing the server");
+    let stop_reason = StopReason::of_fence(node, epoch, why);
+    node.lease.stop_renewing(epoch);
+    // A process in uninterruptible sleep can delay the fence for as long as its disk stalls. The loop must continue
+    // meanwhile.
+    let fenced = server.fencer.kill_server(epoch).step("fence the server");
+    let _ = tokio::time::timeout(FENCE_TIMEOUT, fenced).await;
+    if let Some(stop_reason) = stop_reason {
+        stop_reason.record(node, server).await;
+    }
+}
+
+/// Marks a data directory that has run as a primary without the cluster's permission, and reports that once.
+async fn mark_diverged(node: &Arc<Node>, server: &ManagedServer, why: &str) -> Result<(), PerformError> {
+    // While the disk is slow, observations repeat what the directory had before the mark.
+    let is_newly_marked = server.instance.observer().mark_diverged(why).await?;
+    if is_newly_marked {
+        tracing::error!(
+            why,
+            "the data directory has diverged and cannot be used until it is rewound"
+        );
+        let text = format!("PostgreSQL was promoted or started as a primary outside pgctl: {why}");
+        record_event(node, EventKind::PromotedOutsidePgctl, text);
+    }
+    Ok(())
+}
+
+/// Runs `initdb`, once the cluster has chosen this node to create its database.
 async fn create_database(node: Arc<Node>) -> Result<(), PerformError> {
     // This agent's state may be too old to show that the database exists. A successful proposal confirms the choice
     // against the latest state.
@@ -234,7 +244,7 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
     applied_conf.conf = None;
     // If the agent dies during the rewind, its next start must not use the partial result.
     node.record(Outcome::RewindBegan);
-    node.set_data_state(None, true).await?;
+    node.mark_broken().await?;
     match server.instance.rewinder().rewind(&from).await {
         Ok(report) => {
             let kept = report.diverged_wal.as_deref().and_then(std::path::Path::to_str);
@@ -254,15 +264,18 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
             if report.rewound {
                 node.mark_rewound(epoch).await?;
             } else {
-                node.set_data_state(Some(epoch), false).await?;
+                node.mark_following(epoch).await?;
             }
             node.record(Outcome::Rewound);
             Ok(())
         }
         Err(error) => {
             // If nothing was changed, the next agent must not take the data for broken either. It may be the last copy.
-            let is_broken = server.instance.rewinder().half_rewound();
-            node.set_data_state(None, is_broken).await?;
+            if server.instance.rewinder().half_rewound() {
+                node.mark_broken().await?;
+            } else {
+                node.mark_history_unknown().await?;
+            }
             // After too many recorded failures, the node is reinitialized from a base backup. Count only those that
             // this would cure: a problem with the data, or missing privileges on an upstream in another cluster
             // (`outside`), where the role can always take a base backup.
@@ -274,7 +287,8 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
     }
 }
 
-/// Applies `conf` to the running server, and records `lineage` if it is given.
+/// Applies `conf` to the running server. With a `lineage`, also records that the data follows that epoch's timeline
+/// history, and lets clients reach the server's port.
 async fn configure(
     node: &Arc<Node>,
     server: &ManagedServer,
@@ -288,8 +302,10 @@ async fn configure(
         return Ok(());
     }
     // A reload would make a server without its TCP port log an error about `listen_addresses`.
-    let records_only = lineage.is_some() && conf.upstream.is_none();
-    if applied_conf.conf.take().as_ref() != Some(&conf) || !records_only {
+    let only_records_lineage = lineage.is_some() && conf.upstream.is_none();
+    let previous_conf = applied_conf.conf.take();
+    let can_skip_reload = only_records_lineage && previous_conf.as_ref() == Some(&conf);
+    if !can_skip_reload {
         server
             .instance
             .reloader()
@@ -297,9 +313,9 @@ async fn configure(
             .await?;
     }
     applied_conf.conf = Some(conf);
-    if lineage.is_some() {
+    if let Some(epoch) = lineage {
         node.lease.close_port(false);
-        node.set_data_state(lineage, false).await?;
+        node.mark_following(epoch).await?;
     }
     Ok(())
 }
@@ -315,7 +331,7 @@ async fn stop_diverged(
         server.instance.remote_servers().check_source(source).await?;
     }
     node.record(Outcome::FoundDiverged(epoch));
-    node.set_data_state(None, false).await?;
+    node.mark_history_unknown().await?;
     stop(server).await
 }
 

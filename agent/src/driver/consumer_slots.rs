@@ -23,7 +23,8 @@ use std::time::Duration;
 
 const LISTING_ATTEMPTS: usize = 5;
 
-/// On the primary, records its slots, and does what the standbys need for their copies.
+/// On a primary that accepts writes, starts a task that records its slots in the cluster state, and lets the standbys
+/// copy them: it enables their `failover` option, and logs a snapshot if a standby is waiting for one.
 pub(super) fn protect(node: &Arc<Node>, server: &ManagedServer, view: &NodeView<'_>, reports: &ClusterView) {
     let (state, pg) = (&*view.state, &view.pg);
     let Some(present) = slots_of_primary(pg).filter(|_| node.gate_open(state.epoch)) else {
@@ -51,9 +52,13 @@ fn slots_needing_failover(state: &ClusterState, pg: &PgObservation) -> Vec<Strin
     if state.pause.is_some() || !has_standby {
         return Vec::new();
     }
-    let without_failover = pg.consumer_slots.iter().filter(|(_, failover)| !**failover);
+    let without_failover = pg
+        .consumer_slots
+        .iter()
+        .filter(|(_, has_failover)| !**has_failover);
     let mut names: Vec<String> = without_failover.map(|(name, _)| name.clone()).collect();
-    // A table that has been copied cannot catch up without its slot. An upgrade copies its tables again.
+    // A subscription copies each table through a slot of its own, and the table cannot catch up without that slot. A
+    // major upgrade does not need this, because it copies its tables again.
     if !pg.consumer_slots.is_empty() && state.upgrade.is_none() {
         let all_slots = pg.slot_names.iter().flatten();
         names.extend(all_slots.filter(|name| is_table_sync_slot(name)).cloned());
@@ -71,7 +76,7 @@ fn any_standby_awaits_snapshot(view: &NodeView<'_>, reports: &ClusterView) -> bo
     obstacles.any(|why| matches!(why, SlotObstacle::ConsumerIsBehind | SlotObstacle::Differs))
 }
 
-/// On a new primary, removes the slots that it lacks from the record.
+/// On a new primary, removes the slots that it lacks from the cluster state.
 pub(super) async fn record_losses(
     node: &Arc<Node>,
     server: &ManagedServer,
@@ -94,6 +99,7 @@ pub(super) async fn record_losses(
 
 /// Returns the consumers' logical slots, if `pg` is a primary whose slots have just been listed.
 fn slots_of_primary(pg: &PgObservation) -> Option<BTreeSet<String>> {
+    // `disk_age_ms` is set if the disk did not respond, so that the observation repeats an earlier listing.
     let is_listed = pg.slot_names.is_some() && pg.control.is_some() && pg.disk_age_ms.is_none();
     (matches!(pg.server, Server::Primary(_)) && is_listed)
         .then(|| pg.consumer_slots.keys().cloned().collect())
@@ -110,7 +116,8 @@ pub(super) fn copy_from(
     let Some((host, port)) = state.replication_address(holder) else {
         return;
     };
-    // Until it is promoted, `holder` takes a slot that its predecessor lacks for one that a client has dropped.
+    // Wait until `holder` is promoted. A slot that it lacks before then could be mistaken for one that a client has
+    // dropped.
     if state.promotion.is_none() || !server.instance.logical_slots().is_comparison_due() {
         return;
     }
@@ -126,13 +133,7 @@ pub(super) fn copy_from(
         application_name: String::new(),
         certified: pg.is_some_and(|pg| pg.certified == Some(true)),
     };
-    let cascading = match state.streams_from(node.id()) {
-        None => Cascading::Never,
-        Some(source) if source == holder || state.settings.sync_mode == SyncMode::Strict => {
-            Cascading::Sometimes
-        }
-        Some(_) => Cascading::Normally,
-    };
+    let cascading = cascading_of(state, node.id(), holder);
     let timeline = state.timeline;
     let (recorded, task_node) = (state.logical_slots.keys().cloned().collect(), node.clone());
     spawn_background(node, BackgroundTask::LogicalSlots, async move {
@@ -146,6 +147,18 @@ pub(super) fn copy_from(
         }
         Ok(result?)
     });
+}
+
+/// Returns how often `standby` streams from another standby instead of from `primary`.
+fn cascading_of(state: &ClusterState, standby: NodeId, primary: NodeId) -> Cascading {
+    let Some(configured_source) = state.streams_from(standby) else {
+        return Cascading::Never;
+    };
+    if configured_source == primary || state.settings.sync_mode == SyncMode::Strict {
+        Cascading::Sometimes
+    } else {
+        Cascading::Normally
+    }
 }
 
 /// Stops copying slots, and decides what the promotion does with each.

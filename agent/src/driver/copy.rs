@@ -164,8 +164,7 @@ async fn record_copy(node: &Node, epoch: Epoch, copy_source: Option<CopySource>)
     match copy_source {
         // A backup contains no WAL, so its server could not start without an upstream.
         Some(CopySource::Repository) => node.mark_rewound(epoch).await?,
-        // `false` means that the data directory is not broken.
-        _ => node.set_data_state(Some(epoch), false).await?,
+        _ => node.mark_following(epoch).await?,
     }
     node.record(Outcome::Copied(copy_source));
     Ok(())

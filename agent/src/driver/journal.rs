@@ -1,4 +1,7 @@
-//! Logs each event of the cluster, and each problem as it appears and clears. Also records the last known primary.
+//! Writes two things to the agent's log: each *event* that the replicated cluster state records, and each *problem*
+//! that the assessment of the nodes' reports finds, as it appears and clears.
+//!
+//! Also keeps a file that names the last known primary, which `pgctl standalone` reads when no agent is running.
 
 use super::node::{Node, run_blocking};
 use agent_core::catalog::problem::NO_MAJORITY;
@@ -14,7 +17,7 @@ use std::time::Duration;
 const INTERVAL: Duration = Duration::from_secs(2);
 /// How long a problem must last or be gone, so that the steps of a switchover or a start are not reported as problems.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
-/// The same for missing evidence.
+/// How long a problem of unknown severity, which only means that evidence is missing, must last.
 const UNKNOWN_SETTLING_TIME: Duration = Duration::from_secs(15);
 
 /// Runs until Raft stops.
@@ -25,12 +28,19 @@ pub async fn run(node: Arc<Node>, state_dir: PathBuf) {
     }
 }
 
-async fn follow_state(node: &Node, state_dir: PathBuf) {
-    // An agent replays the log at its start. The events from before were logged by its predecessor, or by other nodes.
+/// Returns the wall-clock time at which this agent started, in milliseconds.
+fn agent_start_ms(node: &Node) -> u64 {
     let now_ms = agent_ports::wall_time::stamp().0;
     let uptime_ms: u64 = node.clock.uptime().as_millis().try_into().unwrap_or(0);
-    let started = now_ms.saturating_sub(uptime_ms);
-    let (mut states, mut next_event) = (node.consensus.watch(), 0);
+    now_ms.saturating_sub(uptime_ms)
+}
+
+/// Logs the new events of each cluster state, and keeps the file with the last primary up to date.
+async fn follow_state(node: &Node, state_dir: PathBuf) {
+    // An agent replays the log at its start. The events from before were logged by its predecessor, or by other nodes.
+    let started = agent_start_ms(node);
+    let mut states = node.consensus.watch();
+    let mut next_event = 0;
     let path = state_dir.join(LastPrimary::FILE);
     let read = |bytes: Vec<u8>| serde_json::from_slice::<LastPrimary>(&bytes).ok();
     let mut recorded = limits::read(&path).ok().and_then(read);
@@ -46,9 +56,7 @@ async fn follow_state(node: &Node, state_dir: PathBuf) {
         next_event = state.next_event;
         // A failure is retried with the next change. `pgctl standalone` shows the epoch that it has found.
         if let Some(current) = LastPrimary::of(&state)
-            && recorded
-                .as_ref()
-                .is_none_or(|old| old.epoch <= current.epoch && *old != current)
+            && recorded.as_ref().is_none_or(|old| supersedes(&current, old))
             && store_last_primary(path.clone(), current.clone()).await.is_ok()
         {
             recorded = Some(current);
@@ -59,10 +67,17 @@ async fn follow_state(node: &Node, state_dir: PathBuf) {
     }
 }
 
+/// Returns whether `new` should replace `old`. While the log is replayed, it can be from an earlier epoch (the numbered
+/// period of one primary).
+fn supersedes(new: &LastPrimary, old: &LastPrimary) -> bool {
+    old.epoch <= new.epoch && old != new
+}
+
 async fn store_last_primary(path: PathBuf, primary: LastPrimary) -> std::io::Result<()> {
     run_blocking(move || agent_ports::durable::replace(&path, &serde_json::to_vec(&primary)?)).await
 }
 
+/// Assesses the cluster periodically, unless it has no database yet or is leaving pgctl, and logs the changes.
 async fn follow_problems(node: &Node) {
     let mut log = ProblemLog::default();
     loop {
@@ -110,6 +125,7 @@ struct Sighting {
 struct ProblemLog(BTreeMap<(String, Option<NodeId>), Sighting>);
 
 impl ProblemLog {
+    /// Records the problems that exist `now`, and returns the changes to log.
     fn update(&mut self, problems: Vec<Problem>, now: MonoTime) -> Vec<Change> {
         // An agent without a majority cannot tell whether the other problems have ended.
         let is_blind = problems.iter().any(|it| it.id == NO_MAJORITY.id);
@@ -132,12 +148,14 @@ impl ProblemLog {
             }
         }
         self.0.retain(|_, sighting| {
-            let may_remain = is_blind || now.since(sighting.last) < SETTLING_TIME;
-            let remains = sighting.last == now || (sighting.logged.is_some() && may_remain);
-            if !remains && let Some(problem) = sighting.logged.take() {
-                changes.push(Change::Cleared(problem));
+            let is_present = sighting.last == now;
+            let may_still_exist = is_blind || now.since(sighting.last) < SETTLING_TIME;
+            if is_present || (sighting.logged.is_some() && may_still_exist) {
+                return true;
             }
-            remains
+            // A problem that was never logged is forgotten silently.
+            changes.extend(sighting.logged.take().map(Change::Cleared));
+            false
         });
         changes
     }

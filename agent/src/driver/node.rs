@@ -48,7 +48,9 @@ pub struct Node {
     pub lease: Lease,
     /// The latest status report of each node.
     pub reports: Reports,
+    /// Omits from those reports what their recipient already has.
     pub(super) report_codec: ReportCodec,
+    /// Detects a primary that runs without its agent.
     pub(super) standalone: super::standalone_primary::StandaloneWatch,
     /// The progress of the procedures that this node is executing.
     pub meters: agent_runner::Meters,
@@ -68,7 +70,7 @@ pub struct Node {
     pub hooks: OnceLock<Hooks>,
     /// The PgBouncer instances in front of the cluster.
     pub poolers: OnceLock<Arc<Poolers>>,
-    /// The latest results of the takeover checks.
+    /// The latest results of the checks of whether this node could take over as the primary.
     pub readiness: Results,
     /// The latest observation of the server, and when it began.
     pub observed: watch::Sender<Option<(MonoTime, Arc<PgObservation>)>>,
@@ -119,7 +121,7 @@ pub struct ManagedServer {
     /// Lets concurrent requests for the same pledge share one disconnection of the standby from its upstream, and its
     /// result.
     pub(super) pledging: SingleFlight<Epoch, Release>,
-    /// The catch-up that the latest release request asked for.
+    /// The latest request to fetch missing WAL from another node before a failover.
     pub(super) catch_up: super::supervision::catch_up::Requested,
     /// Held while the agent archives or removes WAL for the server.
     pub(super) wal_backlog: tokio::sync::Mutex<()>,
@@ -321,9 +323,23 @@ impl Node {
         self.report_now.notify_one();
     }
 
-    /// Records the epoch whose timeline history the data directory follows (`lineage`), and whether the directory is
-    /// unusable. Only the caller waits for the disk.
-    pub(super) async fn set_data_state(&self, lineage: Option<Epoch>, broken: bool) -> std::io::Result<()> {
+    /// Records that the data directory is intact, and follows the timeline history of `epoch`.
+    pub(super) async fn mark_following(&self, epoch: Epoch) -> std::io::Result<()> {
+        self.set_data_state(Some(epoch), false).await
+    }
+
+    /// Records that the data directory is not broken, but is not known to follow any epoch's timeline history.
+    pub(super) async fn mark_history_unknown(&self) -> std::io::Result<()> {
+        self.set_data_state(None, false).await
+    }
+
+    /// Records that the data directory is unusable.
+    pub(super) async fn mark_broken(&self) -> std::io::Result<()> {
+        self.set_data_state(None, true).await
+    }
+
+    /// `lineage` is the epoch whose timeline history the data directory follows. Only the caller waits for the disk.
+    async fn set_data_state(&self, lineage: Option<Epoch>, broken: bool) -> std::io::Result<()> {
         self.update_data_state(|_| DataState {
             lineage,
             broken,
@@ -386,7 +402,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
 }
 
 impl Node {
-    /// Returns whether the admission rule keeps clients from this node's standby.
+    /// Returns whether this node's standby may have commits that the next primary lacks. Clients must not read those.
     pub(super) fn may_have_discarded_commits(&self) -> bool {
         let (state, observed) = (self.consensus.state(), self.observed.borrow().clone());
         let pledge = self.lease.status().pledge;

@@ -58,6 +58,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             break;
         }
     }
+    // Let the running actions finish.
     if node_loop.actions.describe(&node).is_some() {
         node_loop.actions.finished().await;
     }
@@ -135,11 +136,15 @@ impl<'a> NodeLoop<'a> {
         let state = self.states.borrow_and_update().clone();
         let lease = *self.leases.borrow_and_update();
         self.postmasters.mark_unchanged();
+        // If this node was chosen as the primary, pass on the end of WAL that it had reported for that choice.
         let granted_at = state.granted_at.filter(|_| state.holder == Some(node.id()));
         server.instance.standby().set_granted(granted_at);
         let running_actions = self.actions.describe(node);
-        let pg =
-            observation::observe_server(node, server, began, running_actions.is_some(), self.is_idle).await;
+        let activity = observation::LoopActivity {
+            has_running_actions: running_actions.is_some(),
+            is_idle: self.is_idle,
+        };
+        let pg = observation::observe_server(node, server, began, activity).await;
         Round {
             began,
             applied_index,
@@ -218,10 +223,13 @@ impl<'a> NodeLoop<'a> {
         let needs_nothing = wait == Wait::For(IDLE_INTERVAL)
             && self.actions.describe(self.node).is_none()
             && round.state.switchover.is_none();
-        // The renewal of a valid lease changes no decision of an idle node. With a fast profile, it sets the pace.
+        // The renewal of a valid lease changes no decision of an idle node. But if renewals are at least as frequent
+        // as idle rounds, they set the pace of the loop.
         let ignores_renewals = needs_nothing && round.lease.timing.renew() > IDLE_INTERVAL;
-        let is_event =
-            |new: &LeaseStatus| *new != round.lease && !(ignores_renewals && is_renewal(&round.lease, new));
+        let is_event = |new: &LeaseStatus| {
+            let is_ignored = ignores_renewals && is_renewal(&round.lease, new);
+            *new != round.lease && !is_ignored
+        };
         let mut pause = match wait {
             Wait::For(pause) => pause,
             Wait::UntilUnlocked => LOCKED_INTERVAL,

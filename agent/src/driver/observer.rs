@@ -64,7 +64,9 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         let state = states.borrow_and_update().clone();
         // The primary that this node must measure, if any. The measurement starts over when that changes.
         let measured = subject(&state, node.id());
-        let awaits_reload = std::mem::replace(&mut refused_clients, state.clients.refused.is_some());
+        // If the cluster has rejected clients until now, the primary has yet to reload its configuration.
+        let awaits_reload = refused_clients;
+        refused_clients = state.clients.refused.is_some();
         let measure = async {
             let Some((primary, timeline)) = measured else {
                 return std::future::pending().await;
@@ -103,9 +105,12 @@ fn with_reports<T>(node: &Node, work: impl FnOnce(&[&NodeReport]) -> T) -> T {
     work(&relevant_reports(&state, &view, now))
 }
 
+/// In each round, has the `Observer` judge the primary. Withholds the lease accordingly, and stores the judgment
+/// (`service`) for this node's status report.
 async fn decide(node: &Node, observer: &Mutex<Observer>) {
     loop {
         let state = node.consensus.state();
+        // A voter is bound while its last renewal keeps it from supporting a new primary.
         let is_bound = !node.lease.bound_for(state.epoch.next(), None).is_zero();
         let service = with_reports(node, |reports| {
             observer.lock().tick(&state, reports, is_bound, node.clock.now())
@@ -202,9 +207,9 @@ async fn probe_control(node: &Node, observer: &Mutex<Observer>) {
         let started = Instant::now();
         observer.lock().begin_control(node.clock.now());
         let state = node.consensus.state();
-        if let Some(standby) = with_reports(node, |reports| control(&state, node.id(), reports))
-            && let Ok(result) = timeout(CONTROL_TIMEOUT, query_once(node, standby)).await
-            && !result.as_ref().is_err_and(affects_all_clients)
+        let standby = with_reports(node, |reports| control(&state, node.id(), reports));
+        if let Some(standby) = standby
+            && responds(node, standby).await
         {
             observer.lock().control_answered(node.clock.now());
         }
@@ -236,6 +241,15 @@ async fn probe_link(node: &Node, observer: &Mutex<Observer>, primary: NodeId) {
             observer.lock().connected(started, node.clock.now());
         }
         sleep_until(next).await;
+    }
+}
+
+/// Returns whether the server of `member` answers in time. A rejection that concerns only this login is an answer too.
+async fn responds(node: &Node, member: NodeId) -> bool {
+    match timeout(CONTROL_TIMEOUT, query_once(node, member)).await {
+        Ok(Ok(())) => true,
+        Ok(Err(error)) => !affects_all_clients(&error),
+        Err(_) => false,
     }
 }
 
@@ -279,11 +293,11 @@ async fn log_in(node: &Node, member: NodeId) -> Result<Connection, Error> {
         .with_settings(&SESSION_SETTINGS)
         .keeping(pg.version_num / 10_000, &[Group::ReadOnly, Group::Privileged]);
     // A server that does not answer its agent reports no certificate. It probably has the same kind as the others.
-    let others = view
+    let is_any_certified = view
         .reports
         .values()
-        .filter_map(|(_, report)| report.pg.as_ref()?.certified);
-    let is_certified = pg.certified.or(others.max()) == Some(true);
+        .any(|(_, report)| report.pg.as_ref().is_some_and(|it| it.certified == Some(true)));
+    let is_certified = pg.certified.unwrap_or(is_any_certified);
     if let Some(secret) = node.connector.trust.credentials.as_ref().filter(|_| is_certified) {
         let tls = Tls::verifying(&secret.server_ca_pem()).map_err(|error| Error::Tls(error.to_string()))?;
         target = target.with_tls(tls);

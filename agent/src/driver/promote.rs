@@ -4,6 +4,9 @@
 //! time-limited permission to be that primary, and a *grant*: the Raft log entry that starts the epoch, names its
 //! primary and reserves its timeline. The *kernel lease* is the packet filter that passes client traffic only while the
 //! lease lasts.
+//!
+//! `PromotionProgress::next_step` orders the steps of a promotion, and each `Promoter` method performs one. The *slot
+//! plan* says what happens to this node's copies of the old primary's logical replication slots.
 
 use super::actions::background::spawn_background;
 use super::actions::proposals::{propose_until_committed, record_event};
@@ -43,9 +46,11 @@ pub(super) async fn promote(
     let mut applied = server.operation_lock.lock().await;
     let lease = node.lease.status();
     let state = node.consensus.state();
-    if !(lease.valid() && lease.epoch == grant.epoch() && state.epoch == grant.epoch()) {
+    let holds_lease = lease.valid() && lease.epoch == grant.epoch();
+    if !holds_lease || state.epoch != grant.epoch() {
         return Err(PerformError::LeaseExpired(grant.epoch()));
     }
+    // An earlier attempt may have stored its slot plan, and may have asked the server to end recovery.
     let (slots, has_begun) = server
         .instance
         .promotion()
@@ -79,9 +84,10 @@ pub(super) async fn promote(
     }
     applied.conf = Some(conf);
     agent_ports::failpoint::reach("promotion-completed");
+    // A primary must not be reinitialized, so withdraw any pending request for that.
     node.record(Outcome::ReinitRequested(false));
-    // The data now defines this epoch's timeline history. Record that, and that it is not broken (`false`).
-    node.set_data_state(Some(grant.epoch()), false).await?;
+    // The data now defines this epoch's timeline history.
+    node.mark_following(grant.epoch()).await?;
     // A promotion completes an in-place restore. If this fails, the node loop retries it.
     if let Err(error) = restore::keep_restored_data(node).await {
         tracing::warn!(%error, "could not remove the restore marker");
@@ -122,6 +128,7 @@ impl Promoter<'_> {
         Ok(())
     }
 
+    /// Applies `conf` to the running server.
     async fn configure(&self, conf: &Conf) -> Result<(), PgError> {
         match self
             .server
@@ -130,7 +137,7 @@ impl Promoter<'_> {
             .reconfigure(&server_conf(conf))
             .await
         {
-            // Such a session exits before its next statement.
+            // A terminated session that still exists exits before its next statement.
             Err(error @ PgError::SessionsRemain { .. }) if self.progress.slots.is_some() => {
                 tracing::warn!(%error, "continuing the promotion");
                 Ok(())
@@ -139,6 +146,7 @@ impl Promoter<'_> {
         }
     }
 
+    /// Replays the WAL that the grant counts on, checks its timeline, and stores the slot plan.
     async fn prepare(&self) -> Result<SlotPlan, PgError> {
         let (instance, timeline) = (&self.server.instance, self.grant.timeline());
         self.node.run_hooks(HookEvent::BeforePromotion).await;
@@ -165,7 +173,9 @@ impl Promoter<'_> {
         Ok(plan)
     }
 
+    /// Promotes the server to the granted timeline, and applies `conf` concurrently.
     async fn end_recovery(&mut self, conf: Conf) -> Result<(), PerformError> {
+        // `mark` is written to the new timeline's history file, and ties that timeline to this grant.
         let (instance, timeline, mark) = (&self.server.instance, self.grant.timeline(), self.grant.mark());
         self.node
             .lease
@@ -192,6 +202,8 @@ impl Promoter<'_> {
         Ok(())
     }
 
+    /// Reports and executes the slot plan on the server, which was promoted at `fork`. A failure is an error only if
+    /// clients must not be admitted until the plan has been executed.
     async fn settle_slots(&self, plan: &SlotPlan, fork: Lsn) -> Result<(), PgError> {
         let instance = &self.server.instance;
         let (_, settled) = tokio::join!(

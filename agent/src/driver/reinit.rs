@@ -46,11 +46,7 @@ pub(super) async fn set_data_aside(
         return Err(ReinitError::StillBlocked(message.to_owned()).into());
     }
     if let Err(error) = server.instance.remote_servers().check_source(source).await {
-        if source.outside {
-            // The source is in another cluster. Recording the failure sends the next attempt to that cluster's next
-            // server.
-            node.record(Outcome::JobFailed);
-        }
+        skip_outside_source(node, source);
         return Err(error.into());
     }
     // Claim the operator's request, if any.
@@ -71,6 +67,13 @@ pub(super) async fn set_data_aside(
         }
     }
     result
+}
+
+/// If `source` is in another cluster, records a failure, which sends the next attempt to that cluster's next server.
+fn skip_outside_source(node: &Node, source: &Upstream) {
+    if source.outside {
+        node.record(Outcome::JobFailed);
+    }
 }
 
 /// Records in the Raft log that `reinit` begins. `old` is the ID of the data directory that is being replaced.
@@ -140,9 +143,7 @@ async fn stop_and_move_data(
 ) -> Result<(), PerformError> {
     let delete = request.is_some_and(|request| request.delete_old_data && request.epoch == epoch);
     if let Err(error) = Box::pin(check_reinit(node, server, delete)).await {
-        if source.outside {
-            node.record(Outcome::JobFailed);
-        }
+        skip_outside_source(node, source);
         let now = node.clock.now();
         node.lock_state().reinit.record_blocker(now, error.to_string());
         return Err(error);
@@ -159,7 +160,18 @@ async fn stop_and_move_data(
         // reinitialized concurrently cannot count on each other.
         check_safe_to_delete(node, server, source).await?;
     }
-    // Move the directory, and reset what the driver remembers about it, including the applied configuration.
+    move_data_aside(node, server, why, epoch, delete).await
+}
+
+/// Moves the stopped server's data directory, and forgets what is known about it, including the applied configuration.
+/// With `delete`, then deletes the moved directory.
+async fn move_data_aside(
+    node: &Arc<Node>,
+    server: &ManagedServer,
+    why: &str,
+    epoch: Epoch,
+    delete: bool,
+) -> Result<(), PerformError> {
     let mut applied_conf = server.operation_lock.lock().await;
     check_primary_unchanged(node, epoch)?;
     let path = server.instance.data_directory().set_data_aside(why)?;
@@ -173,8 +185,7 @@ async fn stop_and_move_data(
         EventKind::DataSetAside,
         format!("{why}: the old data directory is {}{suffix}", path.display()),
     );
-    // The node now follows no epoch's history (`None`), and its directory is not marked as broken (`false`).
-    node.set_data_state(None, false).await?;
+    node.mark_history_unknown().await?;
     drop(applied_conf);
     if delete {
         server.instance.data_directory().schedule_deletion(&path)?;

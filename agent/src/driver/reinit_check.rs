@@ -1,10 +1,15 @@
 //! The one check that a standby can be reinitialized, for `pgctl reinit`, its dry run and the agent's own decision. It
 //! changes nothing, and runs before the server is stopped.
+//!
+//! To *reinitialize* a standby is to replace its data directory with a new copy. `CopySources` lists where that can
+//! come from, in order of preference: a backup, another standby, and the *upstream*, from which the standby streams. In
+//! a standby cluster, the upstream can be `outside`, in another cluster. Each server is paired with its description.
 
 use super::copy::cached_backup;
 use super::error::{PerformError, ReinitError};
 use super::node::{ManagedServer, Node};
 use super::node_loop::view;
+use agent_core::cluster::ClusterState;
 use agent_core::restorable_backup::RestorableBackup;
 use agent_core::view::Upstream;
 use agent_decide::node::{CopySources, copy_sources};
@@ -64,7 +69,7 @@ pub(super) async fn check_backup(node: &Node, server: &ManagedServer, id: &str) 
         .await
         .filter(|it| it.id == id);
     let oids = backup.map(|it| it.tablespaces).unwrap_or_default();
-    let primary = current_sources(node, server, None)?.upstream.1;
+    let primary = current_upstream(node, server)?;
     check_tablespaces(node, &server.instance, id, oids, &primary).await
 }
 
@@ -88,7 +93,8 @@ async fn check_tablespaces(
     Ok(servers.check_tablespaces_of_backup(id, &oids, primary).await?)
 }
 
-/// Checks the same for a copy of `from`. A copy of the upstream has no alternative.
+/// Checks that a copy of the standby `from` could replay the tablespaces of the primary. A copy of the upstream itself
+/// is not checked, because there is no other source to fall back on.
 pub(super) async fn check_server(
     node: &Node,
     server: &ManagedServer,
@@ -97,7 +103,7 @@ pub(super) async fn check_server(
     if from.outside {
         return Ok(());
     }
-    let primary = current_sources(node, server, None)?.upstream.1;
+    let primary = current_upstream(node, server)?;
     if (&primary.host, primary.port) == (&from.host, from.port) {
         return Ok(());
     }
@@ -108,6 +114,7 @@ pub(super) async fn check_server(
         .await?)
 }
 
+/// Returns the newest backup. A search that fails or times out counts as finding none.
 async fn newest_backup(node: &Node, instance: &Instance) -> Option<RestorableBackup> {
     if let Some(cached) = cached_backup(node, node.clock.now()) {
         return cached;
@@ -123,6 +130,12 @@ async fn newest_backup(node: &Node, instance: &Instance) -> Option<RestorableBac
         .ok()?
 }
 
+fn current_upstream(node: &Node, server: &ManagedServer) -> Result<Upstream, ReinitError> {
+    let (_description, upstream) = current_sources(node, server, None)?.upstream;
+    Ok(upstream)
+}
+
+/// Returns the sources that the agent would try now, given that `backup` is the newest backup.
 fn current_sources(
     node: &Node,
     server: &ManagedServer,
@@ -154,14 +167,9 @@ async fn choose_source(
         false => source.require_capacity(),
     };
     let servers = instance.remote_servers();
+    let (primary_description, primary) = &sources.upstream;
     if let Some(backup) = &sources.backup {
-        let check = check_tablespaces(
-            node,
-            instance,
-            &backup.id,
-            backup.tablespaces.clone(),
-            &sources.upstream.1,
-        );
+        let check = check_tablespaces(node, instance, &backup.id, backup.tablespaces.clone(), primary);
         match tokio::time::timeout(BACKUP_SEARCH_TIMEOUT, Box::pin(check)).await {
             Ok(Ok(())) => return Ok(format!("backup \"{}\"", backup.id)),
             Ok(Err(error)) => tracing::info!(%error, "cannot restore a backup"),
@@ -171,9 +179,7 @@ async fn choose_source(
     if let Some((description, standby)) = &sources.standby {
         let check = async {
             require_capacity(&servers.inspect_copy_source(standby).await?)?;
-            servers
-                .check_tablespaces_of_standby(standby, &sources.upstream.1)
-                .await
+            servers.check_tablespaces_of_standby(standby, primary).await
         };
         match check.await {
             Ok(()) => return Ok(description.clone()),
@@ -181,7 +187,22 @@ async fn choose_source(
         }
     }
     require_capacity(upstream)?;
-    Ok(sources.upstream.0.clone())
+    Ok(primary_description.clone())
+}
+
+/// Returns whether the data is known to have no WAL that the current primary lacks.
+fn follows_current_primary(node: &Node, state: &ClusterState) -> bool {
+    // `pg.diverged` marks data written by a primary that the cluster had not chosen.
+    let is_unmarked = node
+        .observed
+        .borrow()
+        .as_ref()
+        .is_some_and(|(_, pg)| pg.diverged.is_none());
+    // An epoch is the numbered period of one primary. `lineage` is the epoch whose primary the data is known to follow,
+    // and `diverged` the one from whose primary it has diverged.
+    let driver_state = node.lock_state();
+    let memory = &driver_state.memory;
+    is_unmarked && memory.lineage == Some(state.epoch) && memory.diverged != Some(state.epoch)
 }
 
 /// Checks that the primary has every commit of this node, and that another standby has them too if there is one.
@@ -191,22 +212,9 @@ pub(super) async fn check_safe_to_delete(
     source: &Upstream,
 ) -> Result<(), PerformError> {
     let state = node.consensus.state();
-    // The data may be deleted only if it has no WAL that the current primary lacks. There are two signs of such WAL.
-    // `pg.diverged` marks data written by a primary that the cluster had not chosen. `memory.diverged` is the epoch
-    // from whose primary the data has diverged, and `lineage` the epoch whose primary it is known to follow.
-    let is_not_marked_diverged = node
-        .observed
-        .borrow()
-        .as_ref()
-        .is_some_and(|(_, pg)| pg.diverged.is_none());
-    let follows_current_primary = {
-        let driver_state = node.lock_state();
-        driver_state.memory.lineage == Some(state.epoch) && driver_state.memory.diverged != Some(state.epoch)
-    };
-    // A rewind saves the diverged WAL before it changes any file.
-    let expendable =
-        (follows_current_primary && is_not_marked_diverged) || server.instance.rewinder().half_rewound();
-    if !expendable {
+    // An interrupted rewind has saved the diverged WAL before it changed any file.
+    let is_expendable = follows_current_primary(node, &state) || server.instance.rewinder().half_rewound();
+    if !is_expendable {
         return Err(ReinitError::Diverged.into());
     }
     let other_standby_slots: Vec<String> = state

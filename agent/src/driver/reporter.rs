@@ -227,10 +227,11 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         let earliest_next_report = tokio::time::Instant::now() + MIN_REPORT_INTERVAL;
         let sent = send_with_retry(&node, &peers, &mut known).await;
         let is_follower = node.consensus.raft_leader().is_some_and(|id| id != node.id());
-        leader_absence.record(
-            node.consensus.leads() || (is_follower && sent.is_ok() && node.consensus.is_in_contact()),
-        );
+        let has_leader =
+            node.consensus.leads() || (is_follower && sent.is_ok() && node.consensus.is_in_contact());
+        leader_absence.record(has_leader);
         if let Some((since, _)) = leader_absence.current {
+            // This node is stranded itself, so it no longer lists the others that are.
             node.lock_state().stranded.clear();
             if since.elapsed() >= STRANDED_AFTER && last_broadcast.elapsed() >= BROADCAST_INTERVAL {
                 last_broadcast = std::time::Instant::now();
@@ -303,6 +304,7 @@ fn report_write_error(node: &Node) {
 }
 
 /// Records this node's report locally. If another node is the Raft leader, sends it there and records the reply.
+/// `known` lists the details that may be omitted. It is replaced from the reply, and is empty after a failed request.
 async fn send(node: &Arc<Node>, peers: &Peers, known: &mut Vec<u64>) -> Result<(), PeerError> {
     report_write_error(node);
     let own_report = report(node);

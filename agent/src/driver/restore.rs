@@ -211,8 +211,7 @@ async fn replace_data(
     marker: &RestoreMarker,
 ) -> Result<(), PerformError> {
     set_marker(node, Some(marker.clone())).await?;
-    // The restored data follows no epoch's primary (`None`), and is not broken (`false`).
-    node.set_data_state(None, false).await?;
+    node.mark_history_unknown().await?;
     set_wal_supply(node, None)?;
     let (instance, dir) = (server.instance.clone(), marker.aside.clone());
     run_file_operation(move || match dir {

@@ -79,8 +79,9 @@ pub(super) async fn start_locked(
     }
     remove_former_primary_slots(node, server, &state).await;
     // Keep the port closed on a standby that may have commits which a failover has discarded.
-    node.lease
-        .close_port(role == StartAs::Standby && conf.refuse_clients && node.may_have_discarded_commits());
+    let keeps_port_closed =
+        role == StartAs::Standby && conf.refuse_clients && node.may_have_discarded_commits();
+    node.lease.close_port(keeps_port_closed);
     let start_result = server.instance.lifecycle().start(&start_conf).await;
     if restart.is_some() && matches!(start_result, Err(PgError::StillRunning { .. })) {
         // The running server is not this agent's new one, so it must still be restarted.
@@ -165,22 +166,30 @@ fn begin_requested_start(node: &Node, server: &ManagedServer, request: &RequestI
     }
 }
 
-/// Records that the running server is under this agent's control, once the cluster is known to have all its commits: it
-/// is the primary and a commit has been acknowledged, or it streams the primary's timeline.
+/// Returns whether the cluster is known to have all commits of the running server. A primary must have had a commit
+/// acknowledged. A standby with *outside writes*, from a time as a primary outside the agent's control, must stream the
+/// current timeline.
+fn cluster_has_all_commits(node: &Node, state: &ClusterState, pg: &PgObservation) -> bool {
+    match &pg.server {
+        Server::Primary(_) => node.writable().is_some(),
+        Server::Standby(_) if !pg.has_outside_writes => true,
+        Server::Standby(standby) => {
+            let is_current = state.is_standby_cluster() || standby.position.timeline == state.timeline;
+            is_current && standby.receiver.as_ref().is_some_and(|it| it.streaming)
+        }
+        _ => false,
+    }
+}
+
+/// Records on disk that the running server is under this agent's control, once the cluster has all its commits. That
+/// clears `has_outside_writes` in later observations.
 pub(super) fn record_control(
     node: &Arc<Node>,
     server: &ManagedServer,
     state: &ClusterState,
     pg: &PgObservation,
 ) {
-    let is_controlled = match &pg.server {
-        Server::Primary(_) => node.writable().is_some(),
-        Server::Standby(standby) => {
-            let is_current = state.is_standby_cluster() || standby.position.timeline == state.timeline;
-            !pg.has_outside_writes || (is_current && standby.receiver.as_ref().is_some_and(|it| it.streaming))
-        }
-        _ => false,
-    };
+    let is_controlled = cluster_has_all_commits(node, state, pg);
     // A later promotion of a standby is under this agent's control too, whoever has started it.
     let is_recorded = !pg.has_outside_writes && node.lock_state().controlled_postmaster == pg.postmaster_pid;
     if is_controlled && !is_recorded {
@@ -188,7 +197,7 @@ pub(super) fn record_control(
         spawn_background(node, BackgroundTask::RecordControl, async move {
             instance.data_directory().record_control().await?;
             task_node.lock_state().controlled_postmaster = pid;
-            // The next observation may still be one that has found the marker.
+            // The next observation may still show outside writes. Keep this task running, so that it is not repeated.
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
             Ok(())
         });

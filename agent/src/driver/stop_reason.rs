@@ -1,16 +1,20 @@
-//! Records in the cluster's history why this node stopped being the primary.
+//! Records in the cluster's history why this node stopped being the primary. That takes three steps:
 //!
-//! Whatever ends an epoch first *notes* its reason in memory. Once the server is down, the reason is completed with the
-//! server's exit status and log, and proposed in the background until the cluster has it. A failover never waits for
-//! that, and a switchover records nothing, unless the machine is shutting down.
+//! 1. Whatever stops the primary *notes* its reason in memory (`Node::note_stop`). The first reason counts.
+//! 2. Once the server is down, the reason is *taken* as a `StopReason`. That succeeds only once per epoch.
+//! 3. `StopReason::record` adds the server's exit status and log, and proposes the text to Raft in the background.
 //!
-//! An *epoch* is the numbered period of one primary, which lasts while a majority renews its *lease*. To *fence* the
-//! server is to make sure that it has stopped. The *guard* is a separate process that kills it when the lease expires.
+//! A failover never waits for that, and a switchover records nothing, unless the machine is shutting down.
+//!
+//! An *epoch* is the numbered period of one primary (the `holder`), which lasts while a majority renews its *lease*. To
+//! *fence* the server is to make sure that it has stopped. The *guard* is a separate process that kills it when the
+//! lease expires.
 
 use super::actions::proposals::propose_until_committed;
 use super::node::{ManagedServer, Node};
 use agent_core::ids::Epoch;
 use agent_core::view::PgObservation;
+use agent_decide::node::REPLACED_DATA;
 use agent_ports::wall_time::stamp as wall;
 use pg_formats::ControlState;
 use std::sync::Arc;
@@ -39,30 +43,49 @@ impl StopReason {
     /// released. Returns `None` if the fence does not end this node's epoch, or the end is already explained.
     pub(super) fn of_fence(node: &Node, epoch: Epoch, why: &str) -> Option<StopReason> {
         let (state, lease) = (node.consensus.state(), node.lease.status());
-        if (state.epoch, state.holder) != (epoch, Some(node.id())) {
+        let is_current_primary = state.epoch == epoch && state.holder == Some(node.id());
+        if !is_current_primary {
             return None;
         }
+        let was_accepting_writes = node.gate_open(epoch);
+        // A suspended lease is past its deadline, but the server is only frozen and can still resume.
+        let has_lease_expired = lease.epoch == epoch && !lease.valid() && !lease.suspended;
         // If the lease expired first, the decision has only seen the consequence.
-        let has_expired = node.gate_open(epoch) && lease.epoch == epoch && !lease.valid() && !lease.suspended;
-        StopReason::take(node, epoch, if has_expired { LEASE_EXPIRED } else { why })
+        let why = if was_accepting_writes && has_lease_expired {
+            LEASE_EXPIRED
+        } else {
+            why
+        };
+        StopReason::take_noted_or(node, epoch, why)
     }
 
-    /// Returns the noted reason, or else `why`. Returns `None` on each later call for `epoch`.
-    fn take(node: &Node, epoch: Epoch, why: &str) -> Option<StopReason> {
-        let primary = &mut node.lock_state().primary;
-        primary.note_stop(epoch, why);
-        primary
-            .take_stop_reason(epoch)
-            .map(|why| StopReason { epoch, why })
+    /// Takes the reason that was noted for `epoch`, if there is one and it has not been taken yet.
+    fn take_noted(node: &Node, epoch: Epoch) -> Option<StopReason> {
+        let why = node.lock_state().primary.take_stop_reason(epoch)?;
+        Some(StopReason { epoch, why })
     }
 
-    /// Adds what the stopped server has left behind, and starts the proposal.
+    /// Like `take_noted`, but uses `default` if no reason was ever noted.
+    fn take_noted_or(node: &Node, epoch: Epoch, default: &str) -> Option<StopReason> {
+        let why = node.lock_state().primary.take_stop_reason_or(epoch, default)?;
+        Some(StopReason { epoch, why })
+    }
+
+    /// Returns whether the server's exit status and log would give a wrong impression. Decisions supply their reasons
+    /// as text, so the text is all that identifies one.
+    fn is_server_evidence_misleading(&self) -> bool {
+        // A kill at the end of the lease would look like a failure of the server.
+        let was_killed_for_lease = self.why == LEASE_EXPIRED || self.why == GUARD_KILLED;
+        // A replaced data directory says nothing about the server that has stopped.
+        was_killed_for_lease || self.why == REPLACED_DATA
+    }
+
+    /// Appends why the server has failed, if that is known, and starts the proposal.
     pub(super) async fn record(mut self, node: &Arc<Node>, server: &ManagedServer) {
-        // The guard's kill at the end of the lease would look like a failure of the server, and other data would mislead.
-        if ![LEASE_EXPIRED, GUARD_KILLED, agent_decide::node::REPLACED_DATA].contains(&self.why.as_str())
-            && let Some(cause) = cause_on_server(node, server).await
+        if !self.is_server_evidence_misleading()
+            && let Some(failure) = server_failure(node, server).await
         {
-            self.why = format!("{}: {cause}", self.why);
+            self.why = format!("{}: {failure}", self.why);
         }
         let StopReason { epoch, why } = self;
         tracing::info!(%epoch, why, "this node has stopped being the primary");
@@ -84,10 +107,11 @@ pub(super) fn propose(node: &Arc<Node>, epoch: Epoch, why: &str) {
 }
 
 /// Returns why the server could not be started, or else why it has exited.
-async fn cause_on_server(node: &Node, server: &ManagedServer) -> Option<String> {
+async fn server_failure(node: &Node, server: &ManagedServer) -> Option<String> {
     let start_error = {
         let state = node.lock_state();
-        state.memory.job_failed_at.and(state.work.last_error.clone())
+        let has_failed = state.memory.job_failed_at.is_some();
+        state.work.last_error.clone().filter(|_| has_failed)
     };
     match start_error {
         Some(error) => Some(error),
@@ -107,17 +131,14 @@ pub(super) enum FencedServer {
 /// Records a completed fence of `epoch` that no decision has explained.
 pub(super) fn record_fence(node: &Arc<Node>, epoch: Epoch, fenced: FencedServer) {
     let reason = match fenced {
-        // A clean shutdown records nothing. Taking the reason keeps a later fence from recording one.
+        // A clean shutdown records nothing, and neither may a later fence of the same epoch.
         FencedServer::ShutDownCleanly => {
-            StopReason::take(node, epoch, LEASE_EXPIRED);
+            node.lock_state().primary.suppress_stop_reason(epoch);
             return;
         }
         // Without a noted reason, only the end of its lease can have stopped such a server.
-        FencedServer::KilledWhileServing => StopReason::take(node, epoch, LEASE_EXPIRED),
-        FencedServer::NotServing => {
-            let noted = node.lock_state().primary.take_stop_reason(epoch);
-            noted.map(|why| StopReason { epoch, why })
-        }
+        FencedServer::KilledWhileServing => StopReason::take_noted_or(node, epoch, LEASE_EXPIRED),
+        FencedServer::NotServing => StopReason::take_noted(node, epoch),
     };
     let Some(reason) = reason else { return };
     let node = node.clone();
@@ -137,7 +158,7 @@ pub(super) async fn record_stop_without_agent(node: &Arc<Node>, server: &Managed
         true => GUARD_KILLED,
         false => AGENT_WAS_DOWN,
     };
-    if let Some(reason) = StopReason::take(node, epoch, why) {
+    if let Some(reason) = StopReason::take_noted_or(node, epoch, why) {
         reason.record(node, server).await;
     }
 }
@@ -147,6 +168,7 @@ fn unexplained_crash(node: &Node, pg: &PgObservation) -> Option<Epoch> {
     let state = node.consensus.state();
     let control = pg.control?;
     let record = state.history.iter().rfind(|record| record.holder == node.id())?;
+    // A clean shutdown would have changed the state in the control file.
     let has_crashed = control.state == ControlState::InProduction && pg.postmaster_pid.is_none();
     let is_of_epoch = control.newest_timeline() == record.timeline;
     (has_crashed && is_of_epoch && record.stop_reason.is_none()).then_some(record.epoch)

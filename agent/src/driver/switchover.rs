@@ -5,7 +5,7 @@
 //! poolers and reports to the coordinator, the part of the Raft leader that directs the switchover.
 //!
 //! The rehearsal and the pause only shorten or hide the interruption. They are skipped if the server is too unhealthy
-//! for them, because the switchover may then be the only way out. The promotion gate keeps it safe.
+//! for them, because the switchover may then be the only way out. The checks before a promotion keep it safe.
 
 use super::actions::proposals::propose_until_committed;
 use super::error::TaskError;
@@ -118,8 +118,8 @@ pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), T
 }
 
 impl Preparer<'_> {
-    /// Publishes the progress in this node's status report. `checkpointing` is true only during the first checkpoint.
-    /// `obstacle` says what the switchover is waiting for.
+    /// Publishes the progress in this node's status report. `checkpointing` is true until the end of the first
+    /// checkpoint, while `deadline` does not run yet. `obstacle` says what the switchover is waiting for.
     fn report(&self, checkpointing: bool, obstacle: &str) {
         let preparation = Preparation {
             request: self.switchover.request.clone(),
@@ -145,13 +145,14 @@ impl Preparer<'_> {
                 .as_ref()
                 .is_some_and(|(_, pg)| matches!(pg.server, Server::Primary(_)))
         };
-        let why = if is_observable || !self.is_failing() {
+        let why = if !is_observable && self.is_failing() {
+            "the agent has no working session".to_owned()
+        } else {
             match self.time_handover().await {
+                // A failure of the server skips the rehearsal. Any other result is final.
                 Err(PrepareError::Postgres(error)) => error.to_string(),
                 result => return result,
             }
-        } else {
-            "the agent has no working session".to_owned()
         };
         tracing::warn!(why, "skipping the rehearsal of the switchover");
         self.node.lock_state().primary.unrehearsed = Some(self.switchover.request.clone());
@@ -182,11 +183,13 @@ impl Preparer<'_> {
             .checkpoints()
             .timed_checkpoint(CHECKPOINT_STALL_TIMEOUT)
             .await?;
-        let (begun, limit, mut previous_total) =
-            (Instant::now(), self.deadline / REHEARSAL_LIMIT_DIVISOR, None);
+        let begun = Instant::now();
+        let limit = self.deadline / REHEARSAL_LIMIT_DIVISOR;
+        let mut previous_total = None;
         loop {
             // Measure how long the target needs to replay everything that is flushed now.
-            let (flush_lsn, flushed_at) = (instance.checkpoints().current_wal_flush().await?, Instant::now());
+            let flush_lsn = instance.checkpoints().current_wal_flush().await?;
+            let flushed_at = Instant::now();
             while let Some(obstacle) = self.obstacle(flush_lsn).await {
                 self.report_obstacle(begun, obstacle)?;
                 tokio::time::sleep(POLL).await;
@@ -224,6 +227,7 @@ impl Preparer<'_> {
             return;
         }
         let primary = self.server.instance.observer().observe().await;
+        // The slots that the target still lacks. Those of pgctl's standbys, and logical slots, are not awaited here.
         let mut slots = primary.slot_names.unwrap_or_default();
         slots.retain(|name| !name.starts_with(SLOT_PREFIX) && !primary.consumer_slots.contains_key(name));
         let begun = Instant::now();
@@ -233,6 +237,7 @@ impl Preparer<'_> {
             let observation_of = |node| reports.reports.get(&node)?.1.pg.as_ref();
             let copies = observation_of(to).and_then(|pg| pg.slot_names.as_ref());
             slots.retain(|name| copies.is_none_or(|copies| !copies.contains(name)));
+            // A slot that the primary does not report cannot be copied.
             let reported = observation_of(from).and_then(|pg| pg.external_slots.as_ref());
             if let Some(reported) = reported.filter(|_| begun.elapsed() > SLOT_REPORT_DELAY) {
                 slots.retain(|name| reported.contains_key(name));

@@ -79,9 +79,9 @@ async fn clear_backlog(node: &Node, server: &ManagedServer) -> Result<(), PgErro
             .await?;
     }
     let backlog = backlog(node, horizon);
-    // `history` is set if the current primary has reported its timeline history, and `own_timelines` is not empty if
-    // this node has been a primary.
-    if nearly_full || (backlog.history.is_some() && !backlog.own_timelines.is_empty()) {
+    let knows_primary_history = backlog.history.is_some();
+    let has_been_primary = !backlog.own_timelines.is_empty();
+    if nearly_full || (knows_primary_history && has_been_primary) {
         server.instance.wal_archiver().archive_backlog(&backlog).await?;
     }
     Ok(())
@@ -116,15 +116,14 @@ pub(super) async fn archive_before_rewind(node: &Node, server: &ManagedServer) {
 /// Whether the data directory belongs to the cluster, and neither an operator nor a job is working on it.
 fn may_touch_data_directory(node: &Node) -> bool {
     let state = node.consensus.state();
-    // According to the latest observation, the data directory is intact, has not diverged, and has the cluster's system
-    // identifier.
+    // `pg` is the latest observation of the server.
     let usable = node.observed.borrow().as_ref().is_some_and(|(_, pg)| {
-        !matches!(
+        let is_intact = !matches!(
             pg.server,
             Server::NoData | Server::Unusable { .. } | Server::Busy { .. }
-        ) && pg.diverged.is_none()
-            && state.system_id.is_some()
-            && pg.system_id() == state.system_id
+        );
+        let is_of_cluster = state.system_id.is_some() && pg.system_id() == state.system_id;
+        is_intact && pg.diverged.is_none() && is_of_cluster
     });
     // A pause, a restore, maintenance or fencing suspends the agent's management of this node.
     let suspended = state.pause.is_some()

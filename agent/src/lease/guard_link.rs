@@ -131,36 +131,50 @@ impl GuardLink {
             self.state.reset_for_new_guard();
         }
         let socket = self.socket.clone()?;
-        // Read all waiting replies. The loop yields a reason if the guard must be considered lost.
         let mut fenced_epoch = None;
-        let loss_reason = loop {
-            match guard::receive(&socket) {
-                Ok(Some(frame)) => fenced_epoch = self.state.on_frame(frame, now).max(fenced_epoch),
-                Ok(None) => {
-                    break self
-                        .state
-                        .is_unresponsive(timeout, now)
-                        .then_some("guard process is not responding");
-                }
-                Err(_) => break Some("guard process exited"),
-            }
-        };
-        // If the guard is still there, send it at most one frame.
-        let loss_reason = loss_reason.or_else(|| {
-            let frame = self
-                .state
-                .next_deferral_frame(held_lease, kill_at, now)
-                .or_else(|| self.state.next_frame(held_lease, now))?;
-            guard::send(&socket, frame)
-                .err()
-                .map(|_| "could not send to the guard process")
-        });
-        if let Some(why) = loss_reason {
+        let mut exchanged = self.receive_replies(&socket, timeout, now, &mut fenced_epoch);
+        if exchanged.is_ok() {
+            exchanged = self.send_next_frame(&socket, held_lease, kill_at, now);
+        }
+        if let Err(why) = exchanged {
             self.guard.report_lost(&socket, why);
             self.socket = None;
             self.state.deferral = Deferral::None;
         }
         fenced_epoch
+    }
+
+    /// Reads all waiting replies, and raises `fenced_epoch` to the latest epoch whose server the guard has killed.
+    /// Fails with the reason if the guard must be considered lost.
+    fn receive_replies(
+        &mut self,
+        socket: &Socket,
+        timeout: Duration,
+        now: ClockReading,
+        fenced_epoch: &mut Option<Epoch>,
+    ) -> Result<(), &'static str> {
+        while let Some(frame) = guard::receive(socket).map_err(|_| "guard process exited")? {
+            *fenced_epoch = self.state.on_frame(frame, now).max(*fenced_epoch);
+        }
+        if self.state.is_unresponsive(timeout, now) {
+            return Err("guard process is not responding");
+        }
+        Ok(())
+    }
+
+    /// Sends at most one frame. Fails with the reason if the guard must be considered lost.
+    fn send_next_frame(
+        &mut self,
+        socket: &Socket,
+        held_lease: Option<(Epoch, ClockReading)>,
+        kill_at: Option<ClockReading>,
+        now: ClockReading,
+    ) -> Result<(), &'static str> {
+        let deferral = self.state.next_deferral_frame(held_lease, kill_at, now);
+        match deferral.or_else(|| self.state.next_frame(held_lease, now)) {
+            Some(frame) => guard::send(socket, frame).map_err(|_| "could not send to the guard process"),
+            None => Ok(()),
+        }
     }
 
     /// Disarms the guard after the server of `epoch` has stopped.
@@ -216,9 +230,10 @@ impl LinkState {
         now: ClockReading,
     ) -> Option<Frame> {
         // Send nothing unless the guard already has the current deadline. A new deadline goes first.
-        let (epoch, _) = self
-            .last_sent
-            .filter(|last_sent| held_lease.is_none_or(|held_lease| held_lease == *last_sent))?;
+        let (epoch, _) = self.last_sent?;
+        if held_lease.is_some() && held_lease != self.last_sent {
+            return None;
+        }
         let is_past_deadline = self.confirmed.is_some_and(|until| now.any_reached(until));
         // Past the deadline, the request is repeated to learn whether the guard has frozen the server.
         let awaits_freeze =
@@ -266,7 +281,9 @@ impl LinkState {
             {
                 // Record the confirmed deadline. If it is a new one, the server is no longer frozen: the guard thaws it
                 // when it accepts a deadline in the future.
-                if self.confirmed.replace(until) != Some(until) && self.deferral == Deferral::Frozen {
+                let is_new_deadline = self.confirmed != Some(until);
+                self.confirmed = Some(until);
+                if is_new_deadline && self.deferral == Deferral::Frozen {
                     self.deferral = Deferral::Promised;
                 }
                 None

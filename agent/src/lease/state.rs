@@ -80,39 +80,52 @@ impl LeaseState {
     pub(super) fn status(&self) -> LeaseStatus {
         let now = clock::read();
         let current_holder = self.holder.as_ref();
-        // The deadline counts only as far as both the voters and the guard have confirmed it.
-        let deadline = self
-            .confirmed_by_voters(now)
-            .and_then(|deadline| match &self.guard_link {
-                Some(guard_link) => guard_link.limit(deadline),
-                None => Some(deadline),
-            })
-            .filter(|deadline| !now.any_reached(*deadline));
+        let deadline = self.valid_deadline(now);
         LeaseStatus {
             epoch: current_holder.map_or(Epoch(0), Holder::epoch),
             deadline,
             fenced: self.fenced,
             pledge: self.voter.pledge(),
-            // When the latest acknowledged renewal was sent. Readings are ordered by the smaller of their clocks.
-            renewed: deadline.and_then(|_| {
-                self.valid_holders(now)
-                    .filter_map(Holder::renewed_at)
-                    .max_by_key(|sent| sent.boot_ns.min(sent.raw_ns))
-            }),
+            renewed: deadline.and_then(|_| self.last_acknowledged_renewal(now)),
             timing: self.timing,
             voters: self.support.version(),
-            suspended: deadline.is_none()
-                && self.freezes_at_deadline()
-                && self.resumable_deadline(now).is_some(),
+            suspended: deadline.is_none() && self.can_resume_after_deadline(now),
             just_resumed: self
                 .last_suspended
                 .is_some_and(|at| !now.any_reached(at.plus(RESUME_GRACE))),
-            // Whether the guard still enforces a deadline of this epoch from before this agent's start.
-            inherited: current_holder
-                .zip(self.guard_link.as_ref())
-                .is_some_and(|(holder, guard_link)| guard_link.has_inherited(holder.epoch())),
+            inherited: self.has_inherited_deadline(),
             kill_at: self.kill_at(now).filter(|_| self.freezes_at_deadline()),
         }
+    }
+
+    /// Returns the lease's deadline, unless it has passed. It counts only as far as both the voters and the guard have
+    /// confirmed it.
+    fn valid_deadline(&self, now: ClockReading) -> Option<ClockReading> {
+        let mut deadline = self.confirmed_by_voters(now)?;
+        if let Some(guard_link) = &self.guard_link {
+            deadline = guard_link.limit(deadline)?;
+        }
+        (!now.any_reached(deadline)).then_some(deadline)
+    }
+
+    /// Returns when the latest acknowledged renewal was sent. Readings are ordered by the smaller of their clocks.
+    fn last_acknowledged_renewal(&self, now: ClockReading) -> Option<ClockReading> {
+        self.valid_holders(now)
+            .filter_map(Holder::renewed_at)
+            .max_by_key(|sent| sent.boot_ns.min(sent.raw_ns))
+    }
+
+    /// Whether the guard still enforces a deadline of this epoch from before this agent's start.
+    fn has_inherited_deadline(&self) -> bool {
+        match (&self.holder, &self.guard_link) {
+            (Some(holder), Some(guard_link)) => guard_link.has_inherited(holder.epoch()),
+            _ => false,
+        }
+    }
+
+    /// Whether the guard only freezes the server at the deadline, and the lease can still resume afterward.
+    fn can_resume_after_deadline(&self, now: ClockReading) -> bool {
+        self.freezes_at_deadline() && self.resumable_deadline(now).is_some()
     }
 
     /// Whether the guard has agreed to freeze the server at the deadline instead of killing it.
@@ -177,27 +190,31 @@ impl LeaseState {
             self.guard_link
                 .as_mut()?
                 .synchronize(held_lease, kill_at, self.timing.renew(), now);
-        // The lease can be suspended only if the guard will freeze the server.
+        self.update_suspension(now);
+        let fenced_epoch = fenced_epoch?;
+        self.end_up_to(fenced_epoch);
+        Some(fenced_epoch)
+    }
+
+    /// Allows the lease to be suspended only if the guard will freeze the server, and maintains a suspended lease.
+    fn update_suspension(&mut self, now: ClockReading) {
         let suspension = if self.freezes_at_deadline() {
             self.suspension
         } else {
             Duration::ZERO
         };
-        if let Some(holder) = &mut self.holder {
-            holder.allow_suspension(suspension);
-            if holder.is_suspended(now) {
-                // Renew rapidly, so that the lease resumes as soon as possible.
-                self.last_suspended = Some(now);
-                self.next_renewal = self.next_renewal.earlier(now.plus(INITIAL_RENEW_INTERVAL));
-                // This node's own pledge to a later epoch counts as a refusal, which ends a suspended lease.
-                if self.voter.pledge() > holder.epoch() {
-                    holder.on_refusal(now);
-                }
-            }
+        let Some(holder) = &mut self.holder else { return };
+        holder.allow_suspension(suspension);
+        if !holder.is_suspended(now) {
+            return;
         }
-        let fenced_epoch = fenced_epoch?;
-        self.end_up_to(fenced_epoch);
-        Some(fenced_epoch)
+        // Renew rapidly, so that the lease resumes as soon as possible.
+        self.last_suspended = Some(now);
+        self.next_renewal = self.next_renewal.earlier(now.plus(INITIAL_RENEW_INTERVAL));
+        // This node's own pledge to a later epoch counts as a refusal, which ends a suspended lease.
+        if self.voter.pledge() > holder.epoch() {
+            holder.on_refusal(now);
+        }
     }
 
     /// Ends this node's leases of `epoch` and earlier epochs.
@@ -221,7 +238,7 @@ impl LeaseState {
             .as_ref()
             .is_some_and(|guard_link| guard_link.has_expired(now, freeze_within));
         // The guard freezes the server in time, and the lease may still resume, so there is nothing to fence.
-        if !guard_deadline_passed && self.freezes_at_deadline() && self.resumable_deadline(now).is_some() {
+        if !guard_deadline_passed && self.can_resume_after_deadline(now) {
             return None;
         }
         let mut holders: Vec<&mut Holder> = self
@@ -364,15 +381,14 @@ impl LeaseState {
         if datagram.to != self.me {
             return None;
         }
-        // Every kind other than a renewal is treated as a reply here, including a restart notice.
-        let is_reply = !matches!(datagram.kind, Kind::Renew { .. });
-        // A reply to an earlier start of this agent is never new. `record_datagram` returns whether the datagram is the
-        // latest from its sender.
-        let is_new = (!is_reply || datagram.incarnation == self.incarnation)
-            && self.peers.record_datagram(&datagram, from, now);
+        let is_renewal = matches!(datagram.kind, Kind::Renew { .. });
+        // Every other kind is treated as a reply here, including a restart notice.
+        let is_reply_to_earlier_agent = !is_renewal && datagram.incarnation != self.incarnation;
+        // `record_datagram` returns whether the datagram is the latest from its sender.
+        let is_new = !is_reply_to_earlier_agent && self.peers.record_datagram(&datagram, from, now);
         // Ignore a repeated renewal, whatever its sender. It would bind this voter for longer than the lease holder
         // asked.
-        if !is_reply && !is_new {
+        if is_renewal && !is_new {
             return None;
         }
         match datagram.kind {

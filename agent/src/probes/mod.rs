@@ -61,6 +61,7 @@ impl Drop for Running {
 #[derive(Default)]
 struct Shared {
     stop: AtomicBool,
+    /// Each `Stopwatch` measures for how long one probe has had no successful response.
     persistent_session: Mutex<Stopwatch>,
     new_session: Mutex<Stopwatch>,
     commit: Mutex<Stopwatch>,
@@ -162,18 +163,22 @@ impl Probes {
     /// that the server serves clients.
     pub fn record_wal_position(&self, position: Position) {
         let mut end = lock(&self.running.shared.wal_end);
-        if end.is_some_and(|(previous, _)| position.lsn.bytes_since(previous.lsn) > PROBE_WAL_BYTES) {
+        let previous = end.map(|(previous, _)| previous);
+        let has_client_wal =
+            previous.is_some_and(|previous| position.lsn.bytes_since(previous.lsn) > PROBE_WAL_BYTES);
+        if has_client_wal {
             *lock(&self.running.shared.client_served) = Some(Instant::now());
         }
-        if end
-            .is_none_or(|(previous, _)| previous.timeline != position.timeline || previous.lsn < position.lsn)
-        {
+        let has_advanced = previous
+            .is_none_or(|previous| previous.timeline != position.timeline || previous.lsn < position.lsn);
+        if has_advanced {
             *end = Some((position, Instant::now()));
         }
     }
 }
 
 impl Shared {
+    /// Returns whether the probe threads must exit.
     fn stopped(&self) -> bool {
         self.stop.load(Ordering::SeqCst)
     }

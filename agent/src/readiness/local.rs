@@ -1,4 +1,11 @@
-//! The takeover checks of the agent's own files and of this machine.
+//! The *takeover checks* of the agent's own files and of this machine: could this node become the primary now? Each
+//! round returns their results as a `Readiness`.
+//!
+//! A round also publishes *risks*, conditions that will cause an outage later, and *digests* of the configuration, by
+//! which the agents find differences between nodes.
+//!
+//! `Cached::get(key, files, check)` repeats `check` only if `key` or one of the files has changed, or the result is too
+//! old. `afresh` discards cached results.
 
 use super::Group;
 use super::results::remedy;
@@ -37,10 +44,14 @@ pub(super) struct LocalChecks {
     config: NodeConfig,
     /// `None` if the configuration came from a pipe, which cannot be read again.
     path: Option<PathBuf>,
+    /// Why the agent has started with the last valid copy of `node.toml`, if it has.
     rejection: Option<Rejection>,
+    /// The risk that the next start cannot use `node.toml`.
     node_file: Cached<Option<Reason>>,
+    /// The risk that the agent's systemd unit does not start at boot.
     unit: Cached<Option<Reason>>,
     credentials: Cached<()>,
+    /// The risks of certificates that expire soon.
     expiring: Cached<Vec<Reason>>,
     write_probe: Cached<()>,
     digests: Cached<Shared<ConfigDigests>>,
@@ -125,30 +136,31 @@ impl LocalChecks {
         self.write_probe.get((), Vec::new, write).copied()
     }
 
-    /// Reports what the next start of the agent would not apply, or would not happen.
+    /// Reports an unusable `node.toml`, a unit that does not start at boot, and a primary that runs without its agent.
     fn publish_start_risks(&mut self, node: &Node) {
-        let rejection = self.rejection.as_ref();
-        let file = self.path.as_ref().and_then(|path| {
-            let risk = self
-                .node_file
-                .get((), || vec![path.clone()], || Ok(node_file_risk(path, rejection)));
-            risk.ok()?.clone()
-        });
-        let unit_risk = || {
-            Ok(agent_ports::service_manager::disabled_unit().map(|unit| {
-                let hint = format!("Run \"sudo systemctl enable {unit}\".");
-                check::AGENT_STARTS_AT_BOOT.blocked(format!("unit {unit} is not enabled"), hint)
-            }))
-        };
-        let unit = self
-            .unit
-            .get((), || vec![ENABLED_UNITS.into()], unit_risk)
-            .ok()
-            .cloned()
-            .flatten();
-        let risks = [file, unit, node.standalone_primary()];
+        let risks = [
+            self.cached_node_file_risk(),
+            self.cached_unit_risk(),
+            node.standalone_primary(),
+        ];
         node.readiness
             .set_risks("start", risks.into_iter().flatten().collect());
+    }
+
+    fn cached_node_file_risk(&mut self) -> Option<Reason> {
+        let path = self.path.as_ref()?;
+        let rejection = self.rejection.as_ref();
+        let risk = self
+            .node_file
+            .get((), || vec![path.clone()], || Ok(node_file_risk(path, rejection)));
+        risk.ok()?.clone()
+    }
+
+    fn cached_unit_risk(&mut self) -> Option<Reason> {
+        let risk = self
+            .unit
+            .get((), || vec![ENABLED_UNITS.into()], || Ok(disabled_unit_risk()));
+        risk.ok()?.clone()
     }
 
     fn check_credentials(&mut self) -> Verdict {
@@ -221,6 +233,13 @@ impl Group for LocalChecks {
         }
         readiness
     }
+}
+
+/// Returns the blocked check if the agent's systemd unit is not enabled.
+fn disabled_unit_risk() -> Option<Reason> {
+    let unit = agent_ports::service_manager::disabled_unit()?;
+    let hint = format!("Run \"sudo systemctl enable {unit}\".");
+    Some(check::AGENT_STARTS_AT_BOOT.blocked(format!("unit {unit} is not enabled"), hint))
 }
 
 /// Returns the blocked check if the agent would not start with the file at `path`, or has not.

@@ -2,6 +2,10 @@
 //!
 //! A standby streams over an outbound connection, so only another machine notices a firewall in front of its port. Each
 //! server is therefore tested by one other node, which returns the result in its report.
+//!
+//! This is one `Group` of the *takeover checks*, which tell whether this node could become the primary. `state.holder`
+//! is the primary. `Cached::get(key, files, check)` repeats `check` only if `key` or one of the files has changed, or
+//! the result is too old. `afresh` discards cached results.
 
 use super::Group;
 use crate::driver::node::Node;
@@ -24,6 +28,7 @@ const MAX_REPORT_AGE: Duration = Duration::from_secs(2);
 
 pub(super) struct PortChecks {
     listen: SocketAddr,
+    /// The servers that this node could not connect to, each with the error.
     unreachable: Cached<Vec<(NodeId, String)>>,
     /// The last known result of the test of this node's port.
     own_port: Verdict,
@@ -69,7 +74,10 @@ impl PortChecks {
     /// Checks that the server could bind its address again.
     fn check_listen_address(&self) -> Verdict {
         let ip = self.listen.ip();
-        if !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable) {
+        // Any socket on a free port shows whether the machine has the address.
+        let is_missing =
+            UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
+        if !is_missing {
             return Ok(());
         }
         Err(Problem::failed(
@@ -85,7 +93,7 @@ impl Group for PortChecks {
     }
 
     fn run(&mut self, node: &Arc<Node>, afresh: bool) -> Readiness {
-        // A repair must show at once.
+        // After a failure, test in every round, so that a repair shows immediately.
         if afresh || !node.readiness.unreachable().is_empty() {
             self.unreachable.clear();
         }
@@ -100,6 +108,7 @@ impl Group for PortChecks {
             None if state
                 .holder
                 .is_none_or(|holder| is_compared_with(&state, node.id(), holder)) => {}
+            // This node is the primary, or is not expected to replace it.
             None => self.own_port = Ok(()),
         }
         readiness.record(Check::Clients, self.own_port.clone());

@@ -1,4 +1,9 @@
-//! The takeover checks of other systems: poolers and fence devices. They only ever query a status.
+//! The *takeover checks* of other systems, which a change of primary depends on: could this node pause the *poolers*
+//! (PgBouncer), and power off another node through its *fence device* (STONITH)? They only ever query a status.
+//!
+//! Each `Group` runs on its own thread, once per round, and returns its results as a `Readiness`. `wait_for` blocks
+//! that thread on a future. `Cached::get(key, files, check)` repeats `check` only if `key` or one of the files has
+//! changed, or the result is too old. `afresh` discards cached results.
 
 use super::Group;
 use super::results::remedy;
@@ -40,7 +45,20 @@ impl PoolerChecks {
         }
     }
 
+    /// Repeats a failure for `POOLER_RETRY_INTERVAL`, and otherwise probes the poolers.
+    fn check_unless_recently_failed(&mut self) -> Verdict {
+        if let Some((at, problem)) = &self.failure
+            && at.elapsed() < POOLER_RETRY_INTERVAL
+        {
+            return Err(problem.clone());
+        }
+        let verdict = self.check();
+        self.failure = verdict.clone().err().map(|problem| (Instant::now(), problem));
+        verdict
+    }
+
     fn check(&mut self) -> Verdict {
+        // The future must own the probes, so it returns them with the results.
         let mut probes = std::mem::take(&mut self.probes);
         let (probes, results) = wait_for(&self.runtime, async move {
             let results = join_all(probes.iter_mut().map(PoolerProbe::probe)).await;
@@ -63,17 +81,9 @@ impl Group for PoolerChecks {
         "ready-poolers"
     }
 
-    fn run(&mut self, _: &Arc<Node>, _: bool) -> Readiness {
+    fn run(&mut self, _: &Arc<Node>, _afresh: bool) -> Readiness {
         let mut readiness = Readiness::default();
-        let recent = self
-            .failure
-            .take()
-            .filter(|(at, _)| at.elapsed() < POOLER_RETRY_INTERVAL);
-        self.failure = recent.or_else(|| self.check().err().map(|problem| (Instant::now(), problem)));
-        readiness.record(
-            Check::Poolers,
-            self.failure.clone().map_or(Ok(()), |(_, problem)| Err(problem)),
-        );
+        readiness.record(Check::Poolers, self.check_unless_recently_failed());
         readiness
     }
 }
@@ -81,14 +91,16 @@ impl Group for PoolerChecks {
 /// Checks that this node could power off every other data node. Any node, even a witness, may coordinate a failover.
 pub(super) struct DeviceChecks {
     runtime: Handle,
-    programs: Vec<PathBuf>,
+    /// The devices' programs and CA files. A change of one repeats the query.
+    files: Vec<PathBuf>,
     status: Cached<()>,
+    /// The latest result, which is repeated while the primary is silent.
     last: Readiness,
 }
 
 impl DeviceChecks {
     pub(super) fn new(devices: &[FenceDevice]) -> DeviceChecks {
-        let program = |device: &FenceDevice| match &device.method {
+        let file_of = |device: &FenceDevice| match &device.method {
             FenceMethod::Agent { program, .. } | FenceMethod::Command { program, .. } => {
                 Some(program.clone())
             }
@@ -96,7 +108,7 @@ impl DeviceChecks {
         };
         DeviceChecks {
             runtime: Handle::current(),
-            programs: devices.iter().filter_map(program).collect(),
+            files: devices.iter().filter_map(file_of).collect(),
             status: Cached::new(DEVICE_INTERVAL),
             last: Readiness::default(),
         }
@@ -126,7 +138,7 @@ impl Group for DeviceChecks {
         let names: Vec<String> = others.map(|(_, member)| member.name.clone()).collect();
         let timeout = Duration::from_millis(state.settings.stonith_deadline_ms).min(DEVICE_TIMEOUT);
         let query = || wait_for(&self.runtime, query_devices(node.clone(), names.clone(), timeout))?;
-        let verdict = self.status.get(&names, || self.programs.clone(), query).copied();
+        let verdict = self.status.get(&names, || self.files.clone(), query).copied();
         self.last = Readiness::default();
         self.last.record(Check::Fencing, verdict);
         self.last.clone()

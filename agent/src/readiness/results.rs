@@ -1,4 +1,8 @@
-//! Combines the latest results of all groups of checks into those that the node reports.
+//! Combines the latest results of the *takeover checks*, which tell whether this node could become the primary, into
+//! those that the node reports. Each *group* of checks runs on its own thread, and publishes a `Readiness` here.
+//!
+//! The groups also leave other findings here for the status report: the server's *profile* (its libraries, locales and
+//! client authentication, which standbys compare with the primary's), digests of the configuration, and outage risks.
 
 use super::{local, server};
 use crate::driver::Clock;

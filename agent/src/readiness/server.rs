@@ -3,6 +3,9 @@
 //! Each server publishes a `ServerProfile` of its libraries, locales, client authentication and integrations. A standby
 //! compares its own with the primary's. The primary instead reports its *outage risks*: conditions that will stop it
 //! later.
+//!
+//! `Cached::get(key, files, check)` repeats `check` only if `key` or one of the files has changed, or the result is too
+//! old. `afresh` discards cached results. `state.holder` is the primary.
 
 use super::Group;
 use crate::driver::node::Node;
@@ -36,6 +39,7 @@ pub(super) struct ServerGroup {
     runtime: Handle,
     checks: ServerChecks,
     replay: ReplayMonitor,
+    /// What the outage risks of a primary are computed from.
     facts: Cached<PrimaryFacts>,
     facts_failing_since: Option<Instant>,
     /// The checks of the integrations that this node has configured to route clients.
@@ -82,7 +86,8 @@ impl ServerGroup {
         self.change_seen = None;
     }
 
-    /// Returns the profile that this node must match, or `None` if it is not compared with a primary.
+    /// Updates and returns the profile that this node must match. Returns `None` if it is not compared with a primary,
+    /// and fails if the primary's profile is not known yet.
     fn primary_profile(
         &mut self,
         node: &Node,
@@ -94,17 +99,18 @@ impl ServerGroup {
         };
         let report = view.reports.get(&holder).map(|(_, report)| report);
         // An agent without takeover checks never reports a profile.
-        if !is_compared_with(state, node.id(), holder) || report.is_some_and(|it| it.readiness.is_none()) {
+        let is_older_agent = report.is_some_and(|it| it.readiness.is_none());
+        if !is_compared_with(state, node.id(), holder) || is_older_agent {
             self.primary = None;
             return Ok(None);
         }
-        self.primary = report
-            .and_then(|report| report.profile.clone())
-            .or(self.primary.take());
-        let profile = self.primary.clone();
-        profile
-            .map(Some)
-            .ok_or_else(|| Problem::unknown("the primary has not reported its configuration"))
+        if let Some(profile) = report.and_then(|report| report.profile.clone()) {
+            self.primary = Some(profile);
+        }
+        match &self.primary {
+            Some(profile) => Ok(Some(profile.clone())),
+            None => Err(Problem::unknown("the primary has not reported its configuration")),
+        }
     }
 
     /// Updates the outage risks. A primary that does not answer keeps its last ones, and is reported by the probes.
@@ -140,6 +146,7 @@ impl ServerGroup {
         }
     }
 
+    /// Records whether this standby replays WAL, and has copies of the primary's replication slots.
     fn check_standby(
         &mut self,
         node: &Node,
@@ -238,6 +245,7 @@ impl Group for ServerGroup {
         self.check_standby(node, &state, server, &mut readiness);
         let findings = self.checks.run(server, known_primary);
         readiness.merge(findings.readiness);
+        // Without the primary's profile, the results of these comparisons are unknown.
         for check in [Check::Clients, Check::Libraries] {
             readiness.record(check, primary.clone().map(drop));
         }

@@ -88,10 +88,11 @@ impl IdentityClaim {
     pub fn conflict(&self, replies: &Replies) -> Option<Conflict> {
         // Look for another process that claims this node's ID in this cluster.
         let duplicate = replies.iter().find(|(address, reply)| {
-            (&reply.cluster_id, reply.node_id) == (&self.cluster_id, self.node_id)
-                && reply.start_id != self.start_id
-                // An agent elsewhere that is still checking will find this one, and yield to it.
-                && (reply.raft_running || self.addresses.contains(*address))
+            let has_same_id = reply.cluster_id == self.cluster_id && reply.node_id == self.node_id;
+            let is_other_process = reply.start_id != self.start_id;
+            // An agent elsewhere that is still checking will find this one, and yield to it.
+            let will_yield = !reply.raft_running && !self.addresses.contains(*address);
+            has_same_id && is_other_process && !will_yield
         });
         if let Some((address, _)) = duplicate {
             let address = address.clone();
@@ -122,24 +123,33 @@ impl IdentityClaim {
             let report = sighting.report.as_ref();
             report.is_some_and(|it| Duration::from_millis(it.age_ms) < QUIET_PERIOD)
         });
-        if let Some((_, sighting)) = recent_sighting.filter(|_| reporting_for >= STILL_REPORTING) {
+        if let Some((_, sighting)) = recent_sighting
+            && reporting_for >= STILL_REPORTING
+        {
             let address = sighting.peer.clone();
             return Verdict::Refuse(Conflict::Duplicate { address });
         }
         if recent_sighting.is_some() || self.sightings(replies).any(|(_, sighting)| sighting.holds_lease) {
             return Verdict::AwaitSilence;
         }
-        // A moved directory needs replies from a majority of the members. This node counts toward it, hence the `+ 1`
-        // below.
+        if start == Start::Move {
+            self.assess_move(replies)
+        } else {
+            Verdict::Proceed
+        }
+    }
+
+    /// Applies the additional conditions for a directory that has moved.
+    fn assess_move(&self, replies: &Replies) -> Verdict {
         let responding: BTreeSet<u64> = self.members(replies).map(|reply| reply.node_id).collect();
+        // This node counts toward the majority.
+        let has_majority = (responding.len() + 1) * 2 > self.members;
         // The Raft leader relays all reports, so one member that has a leader is as informative as a majority.
-        let is_conclusive =
-            (responding.len() + 1) * 2 > self.members || self.members(replies).any(|reply| reply.has_leader);
-        if start == Start::Move && !is_conclusive {
+        if !has_majority && !self.members(replies).any(|reply| reply.has_leader) {
             return Verdict::AwaitMembers;
         }
         // A reply with this process's own `start_id` shows that the advertised address leads to this agent.
-        if start == Start::Move && !replies.values().any(|reply| reply.start_id == self.start_id) {
+        if !replies.values().any(|reply| reply.start_id == self.start_id) {
             return Verdict::AwaitOwnAddress;
         }
         Verdict::Proceed

@@ -316,25 +316,30 @@ impl Guard<'_> {
 
     /// Freezes the server if its lease has expired and the kill is deferred, and notifies the agents.
     fn freeze_if_due(&mut self) {
-        if self.guard_state.must_freeze((self.hooks.now)()) {
-            let freeze_result = self.hooks.freezer.freeze();
-            self.guard_state.record_freeze(freeze_result.is_ok());
-            if let Some((epoch, _)) = self.guard_state.armed().filter(|_| freeze_result.is_ok()) {
-                for agent in &self.agents {
-                    let _ = agent.send(
-                        &Frame::Deferred {
-                            epoch,
-                            is_frozen: true,
-                        }
-                        .encode(),
-                    );
+        if !self.guard_state.must_freeze((self.hooks.now)()) {
+            return;
+        }
+        let freeze_result = self.hooks.freezer.freeze();
+        self.guard_state.record_freeze(freeze_result.is_ok());
+        let line = match freeze_result {
+            Ok(()) => {
+                if let Some((epoch, _)) = self.guard_state.armed() {
+                    self.notify_agents(Frame::Deferred {
+                        epoch,
+                        is_frozen: true,
+                    });
                 }
+                "lease expired: suspended the server".to_owned()
             }
-            let line = match freeze_result {
-                Ok(()) => "lease expired: suspended the server".to_owned(),
-                Err(why) => format!("lease expired, and the server could not be suspended: {why}"),
-            };
-            self.log.write(Level::WARN, line);
+            Err(why) => format!("lease expired, and the server could not be suspended: {why}"),
+        };
+        self.log.write(Level::WARN, line);
+    }
+
+    /// Sends `frame` to every connected agent that can receive it now.
+    fn notify_agents(&self, frame: Frame) {
+        for agent in &self.agents {
+            let _ = agent.send(&frame.encode());
         }
     }
 
@@ -356,9 +361,7 @@ impl Guard<'_> {
             Ok(outcome) => {
                 self.failed_kill = None;
                 self.guard_state.record_stop(epoch);
-                for agent in &self.agents {
-                    let _ = agent.send(&self.status_frame().encode());
-                }
+                self.notify_agents(self.status_frame());
                 let took = begun.elapsed();
                 let level = if outcome.processes == 0 {
                     Level::INFO
@@ -429,6 +432,7 @@ struct Log {
 
 enum Entry {
     Line(Level, String),
+    /// Records in a file that the guard has killed this epoch's server, for the cluster's history.
     Killed(Epoch),
 }
 

@@ -85,6 +85,14 @@ struct FilterRequest {
 }
 
 impl FilterRequest {
+    /// Returns the state to apply to the filter.
+    fn effective_state(&self) -> FilterState {
+        match self.desired {
+            FilterState::Unarmed if self.closes_without_lease => FilterState::Closed,
+            desired => desired,
+        }
+    }
+
     /// Replaces the request, unless the new one is outdated.
     fn update(&mut self, epoch: Epoch, desired: FilterState) {
         let ended = epoch == self.epoch && self.desired == FilterState::Unarmed;
@@ -223,24 +231,16 @@ impl Shared {
     /// The main loop of the worker thread, which never returns.
     fn run(&self, mut filter: PacketFilter) {
         agent_ports::hardening::set_realtime_priority();
-        let (mut applied_number, mut last_keep_until) = (0, None);
+        let mut applied_number = 0;
+        let mut last_keep_until = None;
         loop {
             let request = self.next_filter_request(applied_number);
             let began = Instant::now();
-            let state = match request.desired {
-                FilterState::Unarmed if request.closes_without_lease => FilterState::Closed,
-                desired => desired,
-            };
-            let outcome = apply_with_repair(&mut filter, state);
+            let outcome = apply_with_repair(&mut filter, request.effective_state());
             let took = began.elapsed();
-            // Pass `keep_until` to the filter only when it has changed.
-            let has_changed = last_keep_until != request.keep_until;
-            last_keep_until = request.keep_until;
-            if has_changed
-                && let Some(until) = request.keep_until
-                && let Err(error) = filter.keep_connections(until)
-            {
-                tracing::warn!(%error, "could not protect client connections during a suspension");
+            if last_keep_until != request.keep_until {
+                last_keep_until = request.keep_until;
+                apply_keep_until(&mut filter, request.keep_until);
             }
             if request.is_exiting
                 && let Err(error) = filter.remove_if_unarmed()
@@ -267,6 +267,15 @@ impl Shared {
             request = self.wake.wait(request).unwrap_or_else(PoisonError::into_inner);
         }
         *request
+    }
+}
+
+/// Passes a changed `FilterRequest::keep_until` to the filter. A failure is only logged.
+fn apply_keep_until(filter: &mut PacketFilter, keep_until: Option<ClockReading>) {
+    if let Some(until) = keep_until
+        && let Err(error) = filter.keep_connections(until)
+    {
+        tracing::warn!(%error, "could not protect client connections during a suspension");
     }
 }
 
@@ -321,7 +330,10 @@ fn apply(filter: &mut PacketFilter, desired: FilterState) -> Result<(), KernelLe
         FilterState::Unarmed => filter.disarm(),
         FilterState::Closed => filter.close(),
         FilterState::OpenUntil(deadline) => match filter.open_until(deadline) {
-            Err(KernelLeaseError::TooLate) => filter.close().and(Err(KernelLeaseError::TooLate)),
+            Err(KernelLeaseError::TooLate) => {
+                filter.close()?;
+                Err(KernelLeaseError::TooLate)
+            }
             outcome => outcome,
         },
     }

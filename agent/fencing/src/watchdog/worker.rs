@@ -4,6 +4,10 @@
 //!
 //! The device must reset a hung primary's machine before the other agents (the voters) allow a failover. Keepalives are
 //! therefore sent only for a limited time, the keepalive window, after each renewal of the primary's lease.
+//!
+//! During a major upgrade, the agents of the old and the new cluster share the machine's one device. `DeviceClaim` says
+//! whether this agent's cluster serves clients, and so needs it. The *handover* is the time in which the other agent
+//! has yet to close the device.
 
 use super::{Device, DeviceClaim, WatchdogLeaseView};
 use agent_core::ids::Epoch;
@@ -85,11 +89,13 @@ impl WatchdogWorker {
         let keepalive_window = self.keepalive_window(lease);
         if !self.serves_clients() {
             self.handover_deadline = None;
-            match (self.armed, self.claim) {
-                (None, _) => return,
-                (Some(_), DeviceClaim::Yielded) => return self.close("the other cluster serves clients"),
-                (Some(_), _) => {}
+            if self.armed.is_none() {
+                return;
             }
+            if self.claim == DeviceClaim::Yielded {
+                return self.close("the other cluster serves clients");
+            }
+            // The server may still have clients, so the armed device must keep getting its keepalives.
         }
         // `renewed` is when the last confirmed renewal was sent, and `fenced_epoch` is the latest epoch whose server is
         // known to have stopped.
@@ -116,11 +122,16 @@ impl WatchdogWorker {
         matches!(self.claim, DeviceClaim::Sole | DeviceClaim::Serving)
     }
 
-    /// Returns whether `error` only means that the other agent has not closed the device yet.
+    /// Returns whether `error` only means that the other agent has not closed the device yet. The first such error
+    /// starts the `HANDOVER_TIMEOUT`.
     fn awaits_handover(&mut self, error: &std::io::Error, now: ClockReading) -> bool {
-        self.claim == DeviceClaim::Serving
-            && error.kind() == std::io::ErrorKind::ResourceBusy
-            && !now.any_reached(*self.handover_deadline.get_or_insert(now.plus(HANDOVER_TIMEOUT)))
+        let is_held_by_other_agent =
+            self.claim == DeviceClaim::Serving && error.kind() == std::io::ErrorKind::ResourceBusy;
+        if !is_held_by_other_agent {
+            return false;
+        }
+        let deadline = *self.handover_deadline.get_or_insert(now.plus(HANDOVER_TIMEOUT));
+        !now.any_reached(deadline)
     }
 
     /// Disarms the device for a clean stop of the agent.
@@ -202,6 +213,7 @@ impl WatchdogWorker {
         if effective_s != self.timeout_s {
             self.adopt_timeout(effective_s, &lease.timing);
         }
+        // `adopt_timeout` has closed the device again if its timeout does not fit.
         if self.armed.is_none() {
             let mismatch = describe_timing_mismatch(&lease.timing, effective_s);
             return self.record_failure(format!("{name}: {mismatch}"), lease.now);

@@ -87,7 +87,9 @@ pub(super) async fn abort_stalled_shutdown(
     let mut applied = server.operation_lock.lock().await;
     applied.conf = None;
     tracing::warn!("the shutdown is making no progress; killing the server");
-    report_kill(node, &"the shutdown made no progress", true);
+    // A server that shuts down on its own is not taking its turn in a rolling restart.
+    let was_failing = true;
+    report_kill(node, &"the shutdown made no progress", was_failing);
     Ok(server.instance.lifecycle().abort_shutdown().await?)
 }
 
@@ -164,9 +166,11 @@ async fn resume(
     }
     let mut attempts = 0;
     loop {
+        // The server may resume as the primary only with the same data directory, and while its lease lasts.
         let is_same_data = end.data.is_some() && server.instance.observer().data_id().await == end.data;
         let lease = node.lease.status();
-        if !(lease.valid() && lease.epoch == epoch && is_same_data) {
+        let holds_lease = lease.valid() && lease.epoch == epoch;
+        if !holds_lease || !is_same_data {
             return Err(PerformError::LeaseExpired(epoch));
         }
         let started = async {
@@ -257,7 +261,7 @@ async fn shut_down_primary(
 /// How long the primary's shutdown may take.
 struct ShutdownLimit {
     timeout: Duration,
-    /// The server was too unhealthy to rehearse the switchover, so it gets less time.
+    /// The server was too unhealthy for the trial checkpoint (rehearsal) before the switchover, so it gets less time.
     was_failing: bool,
 }
 

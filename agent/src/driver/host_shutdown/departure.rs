@@ -3,6 +3,10 @@
 //! An orchestrator stops the next node as soon as the previous one serves clients. At that time, the previous one may
 //! not yet count toward the primary's lease or its commits. This module only delays a shutdown, so safety does not
 //! depend on it.
+//!
+//! The primary (`state.holder`) accepts writes only while a majority of the voters keeps renewing its *lease*. A
+//! restarted voter has forgotten the renewals that it gave, so it agrees to no new primary for a while: its
+//! *quarantine*.
 
 use agent_core::cluster::{ClusterState, SwitchoverPhase, SyncMode, SyncSite};
 use agent_core::ids::NodeId;
@@ -49,15 +53,7 @@ pub(super) fn obstacle(
     if !state.voters.is_majority(&reporting) {
         // Reports travel through the Raft leader. A lease that is still renewed shows that a majority is running and
         // can elect one. Otherwise nothing will change, for example because the whole cluster is shutting down.
-        let own = fresh(me)?;
-        let is_renewed = match own.holder {
-            Some(lease) => !lease.left.is_zero(),
-            None => own
-                .voter
-                .silent_for
-                .is_some_and(|silence| silence < state.settings.timing.lease()),
-        };
-        return is_renewed.then_some(Obstacle::NoLeader);
+        return sees_lease_renewals(state, fresh(me)?).then_some(Obstacle::NoLeader);
     }
     match &state.switchover {
         Some(running) if running.from == me => return None,
@@ -76,6 +72,18 @@ pub(super) fn obstacle(
         .find_map(|report| rejoining(state, report))
 }
 
+/// Returns whether the lease is still being renewed, according to one node's report.
+fn sees_lease_renewals(state: &ClusterState, report: &NodeReport) -> bool {
+    match report.holder {
+        Some(own_lease) => !own_lease.left.is_zero(),
+        // `silent_for` is the time since the primary's last renewal arrived.
+        None => report
+            .voter
+            .silent_for
+            .is_some_and(|silence| silence < state.settings.timing.lease()),
+    }
+}
+
 /// Returns what a recently started node still lacks to take the place of another.
 fn rejoining(state: &ClusterState, report: &NodeReport) -> Option<Obstacle> {
     let (node, voter) = (report.node, &report.voter);
@@ -87,20 +95,23 @@ fn rejoining(state: &ClusterState, report: &NodeReport) -> Option<Obstacle> {
         return None;
     }
     // A node with a new address can stream and report while the primary still resolves its name to the old one.
-    if state.voters.votes(node) && (voter.epoch != state.epoch || voter.silent_for.is_none()) {
+    let receives_renewals = voter.epoch == state.epoch && voter.silent_for.is_some();
+    if state.voters.votes(node) && !receives_renewals {
         return Some(Obstacle::NoRenewals(name));
     }
-    // A witness has no server, and a copy of the data or a repair can take any time.
     let is_streaming = match report.pg.as_ref().map(|pg| &pg.server) {
         Some(Server::Standby(standby)) => standby.receiver.as_ref().is_some_and(|it| it.streaming),
         Some(Server::Down | Server::Starting { .. }) => false,
+        // The agent has not observed its server yet.
         None if state.data_members().any(|(member, _)| member == node) => false,
+        // A witness has no server, and a copy of the data or a repair can take any time.
         _ => return None,
     };
+    // There are several rules while the set of synchronous standbys is being changed.
     let is_in_set = !state.has_multiple_sync_rules()
         && state.sync_rule().is_some_and(|rule| rule.members.contains(&node));
-    (joins_synchronous_set(state, node) && !(is_streaming && is_in_set))
-        .then_some(Obstacle::NotSynchronous(name))
+    let is_synchronous = is_streaming && is_in_set;
+    (joins_synchronous_set(state, node) && !is_synchronous).then_some(Obstacle::NotSynchronous(name))
 }
 
 /// Returns whether `node` is certain to join the synchronous set once it has caught up.

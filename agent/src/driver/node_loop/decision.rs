@@ -1,4 +1,9 @@
-//! Calls the decision function for one observation, and starts its actions.
+//! The deciding step of the *node loop*, which manages the local PostgreSQL server: calls the pure function `decide`
+//! for one observation, and starts the actions that it returns.
+//!
+//! While other work is in progress, the only possible action is to *fence* the server, that is, to kill it. A *job* is
+//! a long operation on the data directory, such as a rewind. The *operation lock* allows one operation on the server at
+//! a time, and protects the record of the configuration that is in effect.
 
 use super::upkeep::start_upkeep;
 use super::{NodeLoop, Round, view};
@@ -27,9 +32,9 @@ impl NodeLoop<'_> {
     /// Decides, and starts the resulting actions. While anything else is in progress, it can only fence the server.
     pub(super) fn decide(&mut self, round: &Round) -> Wait {
         let (node, server) = (self.node, self.server);
-        let view = |conf| view(node, &round.state, round.pg.clone(), conf);
+        let view_with = |conf| view(node, &round.state, round.pg.clone(), conf);
         if let Some(actions) = &round.running_actions {
-            self.fence_if_necessary(&view(None), actions);
+            self.fence_if_necessary(&view_with(None), actions);
             return Wait::For(IDLE_INTERVAL);
         }
         // A job holds the operation lock for minutes. No decision that depends on the configuration is made meanwhile.
@@ -42,8 +47,14 @@ impl NodeLoop<'_> {
             .try_lock()
             .map(|applied| applied.conf.clone());
         let is_locked = applied.is_err();
-        let view = view(applied.ok().flatten().filter(|_| !conf_is_outdated));
+        let conf_in_effect = match applied {
+            Ok(conf) if !conf_is_outdated => conf,
+            _ => None,
+        };
+        let view = view_with(conf_in_effect);
         start_upkeep(node, server, &round.state, view.upkeep());
+        // Besides actions and jobs, the lock is taken to disconnect a standby for a failover (a pledge), and to change
+        // passwords.
         if is_locked && !job_running {
             self.fence_if_necessary(&view, "a pledge or a password change");
             return Wait::UntilUnlocked;
@@ -51,7 +62,7 @@ impl NodeLoop<'_> {
         Wait::For(self.start_actions(&view, round.applied_index))
     }
 
-    /// `doing` describes the work in progress.
+    /// Kills the server if that cannot wait for the work in progress, which `doing` describes.
     fn fence_if_necessary(&self, view: &NodeView<'_>, doing: &str) {
         let decision = decide_while_busy(view, doing);
         self.node
@@ -70,7 +81,7 @@ impl NodeLoop<'_> {
         }
     }
 
-    /// Returns the time until the next decision is due.
+    /// Decides, records the reasons, and starts the actions. Returns the time until the next decision is due.
     fn start_actions(&mut self, view: &NodeView<'_>, applied_index: u64) -> Duration {
         let (node, decision) = (self.node, decide(view));
         record_progress(node, view, &decision.actions, applied_index);

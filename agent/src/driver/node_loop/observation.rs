@@ -1,4 +1,8 @@
-//! The node loop's first steps: observing the local server, and passing the result to the decisions' memory.
+//! The node loop's first steps: observing the local PostgreSQL server, and passing the result to the *memory*, which
+//! holds what later decisions need to know about the past.
+//!
+//! The *node loop* observes the server, decides what to do with it, and starts those actions. `state.holder` is the
+//! node that was chosen as the primary, and `state.promotion` is set once its promotion is complete.
 
 use crate::driver::bootstrap;
 use crate::driver::node::{ManagedServer, Node};
@@ -9,33 +13,51 @@ use agent_decide::node::Observation;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// What the node loop is doing at the time of an observation.
+#[derive(Clone, Copy)]
+pub(super) struct LoopActivity {
+    /// The actions of an earlier decision are still running.
+    pub has_running_actions: bool,
+    /// The last decision needed nothing, and no event has occurred since. A cheaper observation then suffices.
+    pub is_idle: bool,
+}
+
 /// Observes the server and publishes the result.
 ///
-/// If no postmaster runs while `action_running` is set, the server is being started or replaced. The last observation
-/// is then returned and left to age.
+/// If no postmaster runs while actions do, the server is being started or replaced. The last observation is then
+/// returned and left to age.
 pub(super) async fn observe_server(
     node: &Arc<Node>,
     server: &ManagedServer,
     now: MonoTime,
-    action_running: bool,
-    is_idle: bool,
+    activity: LoopActivity,
 ) -> PgObservation {
-    if action_running
+    if activity.has_running_actions
         && server.instance.postmaster().borrow().is_none()
         && let Some((_, last)) = node.observed.borrow().as_ref()
     {
         return last.as_ref().clone();
     }
     let state = node.consensus.state();
-    // A holder without a recorded `promotion` is still being promoted. That needs the answer, so wait longer for it.
-    let mut pg = match state.holder.is_some() && state.promotion.is_none() {
-        true => server.instance.observer().observe_with_long_timeout().await,
-        false if is_idle => server.instance.observer().observe_changes().await,
-        false => server.instance.observer().observe().await,
+    let is_promotion_pending = state.holder.is_some() && state.promotion.is_none();
+    let mut pg = if is_promotion_pending {
+        // The promotion needs the answer, so wait longer for it.
+        server.instance.observer().observe_with_long_timeout().await
+    } else if activity.is_idle {
+        server.instance.observer().observe_changes().await
+    } else {
+        server.instance.observer().observe().await
     };
     // Add the health probes' results and, during bootstrap, the end of WAL that a scan of the files has found.
     pg.probes = server.probe_results.borrow().clone();
     pg.wal_scan = bootstrap::wal_scan(node, server, &state, &pg);
+    add_work_state(node, &mut pg);
+    publish(node, now, &pg);
+    pg
+}
+
+/// Adds what only the agent knows: the job that is working on the data directory, and the last error of its own work.
+fn add_work_state(node: &Node, pg: &mut PgObservation) {
     let driver_state = node.lock_state();
     if let Some(job) = driver_state.work.job() {
         pg.server = Server::Busy { job: job.to_owned() };
@@ -43,8 +65,10 @@ pub(super) async fn observe_server(
     if pg.last_error.is_none() {
         pg.last_error.clone_from(&driver_state.work.last_error);
     }
-    drop(driver_state);
-    // Always store the observation, but wake its watchers and report at once only after a significant change.
+}
+
+/// Stores the observation. Only after a significant change, also wakes its watchers and sends a status report.
+fn publish(node: &Node, now: MonoTime, pg: &PgObservation) {
     let changed = node.observed.send_if_modified(|observed| {
         let differs = observed
             .as_ref()
@@ -58,7 +82,6 @@ pub(super) async fn observe_server(
         }
         node.report_now.notify_one();
     }
-    pg
 }
 
 /// Returns whether two observations agree on everything that other nodes must learn immediately.
@@ -83,6 +106,7 @@ fn agree_on_urgent_facts(old: &Server, new: &Server) -> bool {
     }
 }
 
+/// Passes the observation `pg` to the memory. `is_busy` means that earlier actions are still running.
 pub(super) fn update_memory(
     node: &Node,
     server: &ManagedServer,
@@ -92,7 +116,8 @@ pub(super) fn update_memory(
 ) {
     let is_holder = state.holder == Some(node.id());
     let lease = node.lease.status();
-    // Sample the server's processes only while a decision may depend on their progress.
+    // `idle` is how long the startup process and the checkpointer have done no work. It is sampled only while a
+    // decision may depend on their progress, which is not the case once the server has the role that it should have.
     let is_settled = match pg.server {
         Server::Primary(_) => state.promotion.is_some(),
         Server::Standby(_) => !is_holder,

@@ -76,9 +76,7 @@ impl RecoveryService {
                 ..options(request)
             })
             .await?;
-        let has_same_nodes =
-            plan.source == confirmed.source && plan.survivors.keys().eq(confirmed.survivors.keys());
-        if !has_same_nodes || plan.position < reached || plan.known_end > confirmed.known_end {
+        if !is_still_confirmed(&plan, &confirmed, reached) {
             return Err(RecoveryError::PlanChanged);
         }
         let successor = successor(&plan)?;
@@ -147,6 +145,7 @@ impl Recovery for RecoveryService {
             let surveys = archive.survey(state.clone(), None).await;
             repository_errors.extend(surveys.into_values().filter_map(Result::err));
         }
+        // The latest periods of a primary in which no write was accepted. A recovery lasts until one is.
         let mut without_writes = state.history.iter().rev().take_while(|it| it.opened_at.is_none());
         Ok(Response::new(RecoveryStatus {
             in_progress: state.holder.is_some() && without_writes.any(|it| it.cause == Cause::Recovery),
@@ -155,6 +154,15 @@ impl Recovery for RecoveryService {
             repository_errors,
         }))
     }
+}
+
+/// Returns whether `plan`, made after the WAL was fetched up to `reached`, still matches what the operator `confirmed`.
+fn is_still_confirmed(plan: &Plan, confirmed: &Plan, reached: Position) -> bool {
+    let has_same_nodes =
+        plan.source == confirmed.source && plan.survivors.keys().eq(confirmed.survivors.keys());
+    let lacks_fetched_wal = plan.position < reached;
+    let knows_of_more_wal = plan.known_end > confirmed.known_end;
+    has_same_nodes && !lacks_fetched_wal && !knows_of_more_wal
 }
 
 fn options(request: &RecoveryRequest) -> Options {

@@ -66,6 +66,7 @@ pub(in crate::driver) async fn local(node: &Node) -> Survey {
 struct LocalData {
     /// The end of WAL, or why the data is unusable.
     end: Result<WalEnd, String>,
+    /// The marks in the timeline history files, which tie each timeline to the primary that created it.
     marks: TimelineMarks,
     /// The server has written WAL as a primary that the cluster had not chosen.
     diverged: bool,
@@ -149,13 +150,13 @@ pub(super) async fn all(node: &Node, consensus: &ConsensusHandle) -> Result<Surv
     loop {
         let state =
             newest_state(&surveys).map_or_else(|| node.consensus.state(), |it| it.state.clone().into());
-        let members = state
-            .members
-            .iter()
-            .filter(|(id, it)| asked.insert((**id, it.peer.clone())));
-        let requests: Vec<_> = members
-            .map(|(id, it)| ask(node, consensus, &state, *id, it))
-            .collect();
+        let mut requests = Vec::new();
+        for (id, member) in &state.members {
+            let is_new = asked.insert((*id, member.peer.clone()));
+            if is_new {
+                requests.push(ask(node, consensus, &state, *id, member));
+            }
+        }
         if requests.is_empty() {
             break;
         }

@@ -22,22 +22,39 @@ pub struct PrimaryState {
     /// The latest epoch that began while this agent was running, and when the agent learned of it.
     pub epoch_seen: Option<(Epoch, MonoTime)>,
     receipt: Option<FenceReceipt>,
-    /// The latest epoch whose end has a reason, and that reason until it is taken.
-    stop_reason: (Epoch, Option<String>),
+    /// The latest epoch whose end has been given a reason.
+    stopped_epoch: Epoch,
+    /// That reason, until it is taken.
+    stop_reason: Option<String>,
 }
 
 impl PrimaryState {
     /// Stores why `epoch` ends, unless it already has a reason. Later reasons are consequences of the first.
     pub fn note_stop(&mut self, epoch: Epoch, why: &str) {
-        if self.stop_reason.0 < epoch {
-            self.stop_reason = (epoch, Some(why.to_owned()));
+        if self.stopped_epoch < epoch {
+            self.stopped_epoch = epoch;
+            self.stop_reason = Some(why.to_owned());
         }
     }
 
     /// Returns the reason why `epoch` has ended, but only once.
     pub fn take_stop_reason(&mut self, epoch: Epoch) -> Option<String> {
-        let is_of_epoch = self.stop_reason.0 == epoch;
-        self.stop_reason.1.take_if(|_| is_of_epoch)
+        let is_of_epoch = self.stopped_epoch == epoch;
+        self.stop_reason.take_if(|_| is_of_epoch)
+    }
+
+    /// Like `take_stop_reason`, but returns `default` if `epoch` has never had a reason.
+    pub fn take_stop_reason_or(&mut self, epoch: Epoch, default: &str) -> Option<String> {
+        self.note_stop(epoch, default);
+        self.take_stop_reason(epoch)
+    }
+
+    /// Discards the reason for the end of `epoch`, and any that is noted for it later.
+    pub fn suppress_stop_reason(&mut self, epoch: Epoch) {
+        if self.stopped_epoch <= epoch {
+            self.stopped_epoch = epoch;
+            self.stop_reason = None;
+        }
     }
 
     /// Returns the latest confirmation that this node's server has stopped.

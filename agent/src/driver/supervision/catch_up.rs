@@ -1,4 +1,9 @@
-//! Streams missing WAL from another pledged node, as part of a pledge.
+//! Streams the WAL that this standby lacks from another node, before a failover chooses the new primary.
+//!
+//! In a failover, the *coordinator* on the Raft leader asks each node to *pledge*: to abandon the old primary,
+//! disconnect its standby, and report its end of WAL. That request can include a `CatchUp` from another node that has
+//! pledged. `epoch` is the number of the coming primary's period, which begins when the cluster *grants* it. The *node
+//! loop* is the agent's main loop, which manages the server at all other times.
 //!
 //! Invariants: the caller holds the server's operation lock throughout, and disconnects the standby again before it
 //! reports a position. The coordinator sets the time limits, by repeating its request for as long as it wants the WAL.
@@ -23,18 +28,31 @@ const REQUEST_LIFETIME: Duration = Duration::from_secs(3);
 /// The longest wait for an iteration of the node loop, which stops when the agent shuts down.
 const NODE_LOOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The catch-up in the latest release request, with its epoch and time of arrival.
+/// The catch-up in the coordinator's latest request, if that had one.
 #[derive(Default)]
-pub(in crate::driver) struct Requested(Mutex<Option<(Epoch, CatchUp, Instant)>>);
+pub(in crate::driver) struct Requested(Mutex<Option<Received>>);
+
+#[derive(Clone, Copy)]
+struct Received {
+    epoch: Epoch,
+    request: CatchUp,
+    at: Instant,
+}
 
 impl Requested {
     pub(super) fn set(&self, epoch: Epoch, request: Option<CatchUp>) {
-        *self.0.lock() = request.map(|request| (epoch, request, Instant::now()));
+        *self.0.lock() = request.map(|request| Received {
+            epoch,
+            request,
+            at: Instant::now(),
+        });
     }
 
+    /// Returns the request, if it is for `epoch` and has not expired.
     fn get(&self, epoch: Epoch) -> Option<CatchUp> {
-        let (requested_for, request, at) = (*self.0.lock())?;
-        (requested_for == epoch && at.elapsed() < REQUEST_LIFETIME).then_some(request)
+        let received = (*self.0.lock())?;
+        let is_current = received.epoch == epoch && received.at.elapsed() < REQUEST_LIFETIME;
+        is_current.then_some(received.request)
     }
 }
 
@@ -54,7 +72,8 @@ pub(super) async fn stream(
     let Some(upstream) = request.upstream(&state, epoch, start) else {
         return false;
     };
-    // The standby would ask the source for its recovery target timeline. The node loop makes it forget that first.
+    // A standby with the history file of a later timeline would ask the source for that timeline. The node loop must
+    // first set such files aside.
     let later = server.instance.wal_files().later_timelines(start.timeline).await;
     if !later.is_ok_and(|later| later.is_empty()) {
         return false;
@@ -99,21 +118,8 @@ async fn wait_for_end(
         match server.instance.observer().observe().await.server {
             Server::Standby(standby) if standby.position >= request.end => return true,
             Server::Standby(standby) if standby.receiver.is_none() => {
-                // Whatever holds up the startup process keeps it from starting the WAL receiver.
-                server.instance.standby().interrupt_restore_command();
-                if let Err(error) = server.instance.standby().unblock_replay(true).await {
-                    tracing::debug!(%error, "could not unblock replay");
-                }
-                let password = node
-                    .consensus
-                    .state()
-                    .catch_up_password(started.elapsed())
-                    .clone();
-                if conf.upstream_password.replace(password.clone()) != Some(password)
-                    && let Err(error) = server.instance.reloader().reconfigure(&conf).await
-                {
-                    tracing::debug!(%error, "could not configure another password");
-                }
+                unblock_startup_process(server).await;
+                try_next_password(node, server, &mut conf, started.elapsed()).await;
             }
             // The node loop must be free to fence a server that was promoted manually.
             Server::Primary(_) => return false,
@@ -122,6 +128,28 @@ async fn wait_for_end(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     false
+}
+
+/// Ends whatever holds up the startup process, because that keeps it from starting the WAL receiver.
+async fn unblock_startup_process(server: &ManagedServer) {
+    server.instance.standby().interrupt_restore_command();
+    let resume_if_paused = true;
+    if let Err(error) = server.instance.standby().unblock_replay(resume_if_paused).await {
+        tracing::debug!(%error, "could not unblock replay");
+    }
+}
+
+/// Configures the password whose turn it is after `waited`. The source accepts only the last password that it has
+/// replayed, which may be a former one.
+async fn try_next_password(node: &Node, server: &ManagedServer, conf: &mut ServerConf, waited: Duration) {
+    let password = node.consensus.state().catch_up_password(waited).clone();
+    if conf.upstream_password.as_ref() == Some(&password) {
+        return;
+    }
+    conf.upstream_password = Some(password);
+    if let Err(error) = server.instance.reloader().reconfigure(conf).await {
+        tracing::debug!(%error, "could not configure another password");
+    }
 }
 
 /// If `epoch` was granted during the catch-up, waits for the next iteration of the node loop. The current one may have

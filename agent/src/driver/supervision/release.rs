@@ -134,6 +134,7 @@ async fn pledged_position(node: &Arc<Node>, epoch: Epoch) -> Release {
         return Release::default();
     };
     let observer = server.instance.observer();
+    // The next primary needs a timeline ID that is unused, both on this node and in the WAL archive.
     let search_archive = async {
         let reserved = node.consensus.state().timeline;
         let known = observer.newest_timeline().await.unwrap_or_default().max(reserved);
@@ -145,6 +146,8 @@ async fn pledged_position(node: &Arc<Node>, epoch: Epoch) -> Release {
     };
     let (mut release, archived) =
         tokio::join!(Box::pin(disconnect_standby(node, server, epoch)), search_archive);
+    // Each timeline that pgctl creates has a mark in its history file. The coordinator sees only timeline IDs, so this
+    // node must verify the mark, and otherwise reports no position.
     if let Some(position) = release.position {
         let marks = observer
             .timeline_marks(position.timeline, position.timeline)
@@ -184,23 +187,8 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
     if !may_report_position(node) {
         return Release::default();
     }
-    let is_restored = node.lock_state().memory.restored.is_some();
-    // An old primary that shut down cleanly reports the end of WAL from its receipt.
-    let clean_shutdown_receipt = node
-        .lock_state()
-        .primary
-        .receipt()
-        .filter(|receipt| receipt.epoch.next() == epoch && receipt.clean_end.is_some())
-        // After a restore, the record of the clean shutdown (the fence receipt) describes the data directory that was
-        // set aside.
-        .filter(|receipt| !is_restored && receipt.data.is_some());
-    if let Some(receipt) = clean_shutdown_receipt
-        && server.instance.observer().data_id().await == receipt.data
-    {
-        return Release {
-            data: receipt.data,
-            ..Release::at(receipt.clean_end)
-        };
+    if let Some(release) = release_after_clean_shutdown(node, server, epoch).await {
+        return release;
     }
     let Ok(mut applied) = tokio::time::timeout(LOCK_TIMEOUT, server.operation_lock.lock()).await else {
         tracing::warn!("could not disconnect the standby from its upstream: another action is in progress");
@@ -224,6 +212,7 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
         return release_at(observation.position());
     }
     let mut position = disconnect(node, server, &mut applied).await;
+    // A catch-up connects the standby to another node, so it must be disconnected again afterward.
     if let Some(start) = position.filter(|_| observation.diverged.is_none())
         && Box::pin(catch_up::stream(node, server, &mut applied, epoch, start)).await
     {
@@ -231,6 +220,23 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
         catch_up::outlast_observation(node, epoch).await;
     }
     position.map_or_else(Release::default, |position| release_at(Some(position)))
+}
+
+/// Returns the end of WAL from the fence receipt, if this node was the primary before `epoch`, was shut down cleanly,
+/// and still has the same data directory.
+async fn release_after_clean_shutdown(node: &Node, server: &ManagedServer, epoch: Epoch) -> Option<Release> {
+    let is_restored = node.lock_state().memory.restored.is_some();
+    let receipt = node.lock_state().primary.receipt()?;
+    let ended_cleanly = receipt.epoch.next() == epoch && receipt.clean_end.is_some();
+    // After a restore, the receipt describes the data directory that was set aside.
+    if !ended_cleanly || is_restored || receipt.data.is_none() {
+        return None;
+    }
+    let is_same_data = server.instance.observer().data_id().await == receipt.data;
+    is_same_data.then(|| Release {
+        data: receipt.data,
+        ..Release::at(receipt.clean_end)
+    })
 }
 
 /// Removes the standby's upstream, waits until its WAL receiver has exited, and returns its end of WAL.

@@ -140,12 +140,8 @@ impl Poolers {
             local.is_current = true;
         }
         let (state, node) = (self.consensus.state(), self.consensus.node_id());
-        // Ask each pooler which of its databases lead to this cluster. `Identity` describes the cluster's servers.
-        let addresses = state.members.values().filter_map(|member| member.server());
-        let identity = Identity {
-            addresses: addresses.map(|(host, port)| (host.to_owned(), port)).collect(),
-            backends,
-        };
+        // Ask each pooler which of its databases lead to this cluster.
+        let identity = cluster_identity(&state, backends);
         let databases_by_pooler = self
             .consoles
             .iter()
@@ -192,13 +188,7 @@ impl Poolers {
             let state = states.borrow_and_update().clone();
             // A restarted agent first sees an old state, whose records may be obsolete.
             if !local.is_current && local.paused.is_empty() && !state.pooler_pauses.is_empty() {
-                let next_attempt = tokio::time::Instant::now() + RETRY_INTERVAL;
-                let is_current = self.catch_up(RETRY_INTERVAL).await.is_ok();
-                local.is_current = is_current;
-                drop(local);
-                if !is_current {
-                    tokio::time::sleep_until(next_attempt).await;
-                }
+                self.catch_up_or_wait(local).await;
                 if *stop.borrow() {
                     return;
                 }
@@ -208,9 +198,9 @@ impl Poolers {
             // Resume if either cluster serves clients. Otherwise leave the poolers paused.
             if state.accepts_clients() || is_new_cluster_serving(&state, serving_sequence) {
                 self.resume_for_older_agents(&mut local, &state, &mut last_served_epoch);
-                if std::mem::take(&mut needs_reroute_delay)
-                    && !self.pending_resumes(&local, &state).is_empty()
-                {
+                let must_delay = needs_reroute_delay && !self.pending_resumes(&local, &state).is_empty();
+                needs_reroute_delay = false;
+                if must_delay {
                     drop(local);
                     tokio::time::sleep(REROUTE_DELAY).await;
                     continue;
@@ -229,6 +219,18 @@ impl Poolers {
                 () = tokio::time::sleep(RETRY_INTERVAL) => {}
                 _ = stop.wait_for(|stop| *stop) => return,
             }
+        }
+    }
+
+    /// Makes one attempt to bring the cluster state up to date, and releases the lock. After a failure, waits until the
+    /// next attempt is due.
+    async fn catch_up_or_wait(&self, mut local: MutexGuard<'_, LocalPauseState>) {
+        let next_attempt = tokio::time::Instant::now() + RETRY_INTERVAL;
+        let is_current = self.catch_up(RETRY_INTERVAL).await.is_ok();
+        local.is_current = is_current;
+        drop(local);
+        if !is_current {
+            tokio::time::sleep_until(next_attempt).await;
         }
     }
 
@@ -352,7 +354,8 @@ impl Poolers {
         // hold the lease (the permission to be primary), unless an upgrade has stopped the cluster, which rules out a
         // failover.
         let lease = self.lease.status();
-        if state.stopped_by_upgrade().is_none() && !(lease.valid() && lease.epoch == state.epoch) {
+        let holds_lease = lease.valid() && lease.epoch == state.epoch;
+        if state.stopped_by_upgrade().is_none() && !holds_lease {
             return Err(PauseError::LeaseExpired);
         }
         Ok(())
@@ -393,6 +396,15 @@ impl Poolers {
         let errors: Vec<String> = errors.map(ToString::to_string).collect();
         local.failing = !errors.is_empty();
         (self.on_event)(PoolerEvent::Health(local.failing.then(|| errors.join("; "))));
+    }
+}
+
+/// Describes the cluster's servers, so that the pooler databases which lead to them can be recognized.
+fn cluster_identity(state: &ClusterState, backends: BTreeSet<i32>) -> Identity {
+    let addresses = state.members.values().filter_map(|member| member.server());
+    Identity {
+        addresses: addresses.map(|(host, port)| (host.to_owned(), port)).collect(),
+        backends,
     }
 }
 

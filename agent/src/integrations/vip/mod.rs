@@ -101,6 +101,7 @@ impl VirtualIp {
             return self.remove();
         }
         let if_index = interface_index(&self.0.interface)?;
+        // Without `promote_secondaries`, removing the first IPv4 address of a subnet also removes the others.
         let setting = format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", self.0.interface);
         if self.0.all.iter().any(|address| address.ip.is_ipv4())
             && std::fs::read_to_string(setting).is_ok_and(|value| value.trim() == "0")
@@ -150,21 +151,28 @@ impl Assignment {
     /// Returns whether the address must be added, renewed, announced or removed now. `wanted` says whether this node
     /// should have it.
     fn is_due(&self, wanted: bool) -> bool {
-        match (wanted, self.since, self.last) {
-            (false, Some(_), _) => true,
-            (false, None, _) => self
+        if !wanted {
+            let is_retry_due = self
                 .removal_failed
-                .is_some_and(|at| at.elapsed() >= RENEW_INTERVAL),
-            (true, None, _) | (true, _, None) => true,
-            (true, Some(since), Some(last)) => {
-                let announcement_is_due = ANNOUNCE_SCHEDULE
-                    .get(self.announcements)
-                    .is_some_and(|after| since.elapsed() >= *after);
-                announcement_is_due || last.elapsed() >= RENEW_INTERVAL
-            }
+                .is_some_and(|at| at.elapsed() >= RENEW_INTERVAL);
+            return self.since.is_some() || is_retry_due;
+        }
+        match (self.since, self.last) {
+            (Some(since), Some(last)) => self.is_announcement_due(since) || last.elapsed() >= RENEW_INTERVAL,
+            // The address has not been added yet.
+            _ => true,
         }
     }
 
+    /// Returns whether the next announcement is due, for an address that was first added at `since`.
+    fn is_announcement_due(&self, since: Instant) -> bool {
+        ANNOUNCE_SCHEDULE
+            .get(self.announcements)
+            .is_some_and(|after| since.elapsed() >= *after)
+    }
+
+    /// Records an attempt to add the address (`wanted`) or to remove it. A failure to add it is retried with the next
+    /// renewal.
     fn record_attempt(&mut self, wanted: bool, succeeded: bool) {
         if !wanted {
             *self = Assignment {
@@ -176,10 +184,7 @@ impl Assignment {
         let now = Instant::now();
         let since = *self.since.get_or_insert(now);
         self.last = Some(now);
-        if ANNOUNCE_SCHEDULE
-            .get(self.announcements)
-            .is_some_and(|after| since.elapsed() >= *after)
-        {
+        if self.is_announcement_due(since) {
             self.announcements += 1;
         }
     }
