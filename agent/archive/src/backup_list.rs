@@ -1,10 +1,13 @@
 //! Lists the backups in one of this node's repositories, for a client that cannot read the repository itself.
+//!
+//! An *incarnation* is the part of a repository that belongs to one cluster name and system identifier. A request can
+//! name another one than the current, such as that from before a major upgrade.
 
 use crate::Archive;
 use crate::error::OpenError;
 use agent_ports::grpc_error::refuse;
 use proto::archive as wire;
-use repository::{BackupList, BackupSummary, Error, list_backups};
+use repository::{BackupList, BackupSummary, Error, IncarnationKey, Repository, list_backups};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::{Mutex, oneshot};
@@ -32,6 +35,19 @@ enum ListError {
     Repository(#[from] Error),
 }
 
+impl ListError {
+    fn into_status(self) -> Status {
+        let (code, id, hint) = match self {
+            ListError::NoSuchRepository { .. } => (Code::NotFound, "no-such-repository", ""),
+            ListError::NoSuchIncarnation { .. } => (Code::NotFound, "nothing-archived", ""),
+            ListError::Open(_) | ListError::Repository(_) => {
+                (Code::Unavailable, "repository", "Check \"pgctl wal status\".")
+            }
+        };
+        refuse(code, id, self.to_string(), hint)
+    }
+}
+
 /// Lists the backups on the archive's runtime. The listing is canceled if the client leaves.
 pub(crate) async fn handle_request(
     archive: &Arc<Archive>,
@@ -49,16 +65,8 @@ pub(crate) async fn handle_request(
         // The client may have left meanwhile.
         let _ = sender.send(listed);
     });
-    let listed = receiver.await.map_err(|_| shutting_down())?.map_err(|error| {
-        let (code, id, hint) = match error {
-            ListError::NoSuchRepository { .. } => (Code::NotFound, "no-such-repository", ""),
-            ListError::NoSuchIncarnation { .. } => (Code::NotFound, "nothing-archived", ""),
-            ListError::Open(_) | ListError::Repository(_) => {
-                (Code::Unavailable, "repository", "Check \"pgctl wal status\".")
-            }
-        };
-        refuse(code, id, error.to_string(), hint)
-    })?;
+    let listed = receiver.await.map_err(|_| shutting_down())?;
+    let listed = listed.map_err(ListError::into_status)?;
     Ok(wire::BackupList {
         backups: listed.backups.into_iter().map(to_wire).collect(),
         unreadable: listed.unreadable,
@@ -67,35 +75,51 @@ pub(crate) async fn handle_request(
 
 async fn list(archive: &Archive, request: &wire::ListBackupsRequest) -> Result<BackupList, ListError> {
     let _one_at_a_time = LISTING.lock().await;
-    let names: Vec<&str> = archive.config.repositories.iter().map(|it| &*it.name).collect();
-    let name = request.repository.as_deref().or(names.first().copied());
-    let no_such_repository = || ListError::NoSuchRepository {
-        name: name.unwrap_or_default().to_owned(),
-        available: names.join(", "),
-    };
-    let others = names.iter().filter(|other| Some(**other) != name);
-    let others: BTreeSet<String> = others.map(|other| (*other).to_owned()).collect();
     let own = archive.incarnation_key()?;
-    let (mut opened, error) = archive.repository_set.usable_without(&own, &others).await;
-    let Some(repository) = opened.pop().map(|opened| opened.plain) else {
-        return Err(error.map_or_else(no_such_repository, ListError::from));
-    };
+    let repository = open_repository(archive, &own, request.repository.as_deref()).await?;
     // A repository that only this node uses does not show the cluster's backups.
     archive.repository_set.check_shared()?;
     let incarnation = match &request.incarnation {
         None => own,
-        Some(id) => {
-            let all = repository.incarnations(&archive.config.cluster).await?;
-            let ids: Vec<&str> = all.iter().map(|key| key.incarnation()).collect();
-            let found = all.iter().find(|key| key.incarnation() == id).cloned();
-            found.ok_or_else(|| ListError::NoSuchIncarnation {
-                repository: repository.name().to_owned(),
-                id: id.clone(),
-                available: ids.join(", "),
-            })?
-        }
+        Some(id) => find_incarnation(archive, &repository, id).await?,
     };
     Ok(list_backups(&repository, &incarnation).await?)
+}
+
+/// Opens the `requested` repository, or by default the first one. Excludes the others, so that they cause no delay.
+async fn open_repository(
+    archive: &Archive,
+    incarnation: &IncarnationKey,
+    requested: Option<&str>,
+) -> Result<Repository, ListError> {
+    let names: Vec<&str> = archive.config.repositories.iter().map(|it| &*it.name).collect();
+    let name = requested.or(names.first().copied());
+    let others = names.iter().filter(|other| Some(**other) != name);
+    let others: BTreeSet<String> = others.map(|other| (*other).to_owned()).collect();
+    let (mut usable, error) = archive.repository_set.usable_without(incarnation, &others).await;
+    match (usable.pop(), error) {
+        (Some(opened), _) => Ok(opened.plain),
+        (None, Some(error)) => Err(error.into()),
+        (None, None) => Err(ListError::NoSuchRepository {
+            name: name.unwrap_or_default().to_owned(),
+            available: names.join(", "),
+        }),
+    }
+}
+
+async fn find_incarnation(
+    archive: &Archive,
+    repository: &Repository,
+    id: &str,
+) -> Result<IncarnationKey, ListError> {
+    let all = repository.incarnations(&archive.config.cluster).await?;
+    let ids: Vec<&str> = all.iter().map(|key| key.incarnation()).collect();
+    let found = all.iter().find(|key| key.incarnation() == id).cloned();
+    found.ok_or_else(|| ListError::NoSuchIncarnation {
+        repository: repository.name().to_owned(),
+        id: id.to_owned(),
+        available: ids.join(", "),
+    })
 }
 
 fn to_wire(backup: BackupSummary) -> wire::BackupSummary {

@@ -6,6 +6,10 @@
 //!
 //! The *cluster record* describes the cluster's configuration. To *announce* a repository means to write its ID, and
 //! that of its latest record, to the replicated state. `view.defers_to_primary` is set on the nodes that only check.
+//!
+//! The record for an encrypted repository also contains secrets, unless `record_secrets` considers a repository's key
+//! outdated. The *fingerprint* identifies the cluster secret without revealing it. An open repository has two handles:
+//! `wal` encrypts with this agent's data key, and `plain` has no such key.
 
 use super::Archive;
 use super::record_secrets::{RepositoryKey, fingerprint, forbids_secret, secret_to_announce};
@@ -49,6 +53,7 @@ struct Records {
     with_secrets: ClusterRecord,
     /// The fingerprint of the cluster secret, if there is one.
     fingerprint: Option<String>,
+    /// Whether even the encrypted repositories get the record without secrets.
     withholds_secrets: bool,
 }
 
@@ -135,7 +140,7 @@ impl Recorder {
         // (incarnation) in the repository.
         let view = (archive.view)();
         let local_system_id = archive.source.identity().map(|(system_id, _)| system_id);
-        let Some(system_id) = local_system_id.filter(|_| local_system_id == view.system_id) else {
+        let Some(system_id) = local_system_id.filter(|local| view.system_id == Some(*local)) else {
             return false;
         };
         let incarnation = IncarnationKey::new(&archive.config.cluster, system_id);
@@ -169,6 +174,7 @@ impl Recorder {
             let is_copy = lookup == Lookup::Missing;
             archive.repository_set.set_is_copy(opened.plain.name(), is_copy);
         }
+        // If this node becomes the primary again, it must not rely on the record that it stored before.
         self.stored.remove(opened.plain.id());
     }
 
@@ -182,6 +188,7 @@ impl Recorder {
         records: &Records,
     ) -> Result<(), StoreError> {
         if lookup != Lookup::Unknown {
+            // The primary's repository is the cluster's by definition.
             archive.repository_set.set_is_copy(opened.plain.name(), false);
         }
         if lookup == Lookup::Missing {
@@ -199,9 +206,13 @@ impl Recorder {
         let (state, source) = (self.consensus.state(), self.source.clone());
         let building = tokio::task::spawn_blocking({
             let state = state.clone();
-            move || [false, true].map(|encrypted| source.for_repository(&state, encrypted))
+            move || {
+                let without_secrets = source.for_repository(&state, false);
+                let with_secrets = source.for_repository(&state, true);
+                (without_secrets, with_secrets)
+            }
         });
-        let [without_secrets, with_secrets] = building.await.ok()?;
+        let (without_secrets, with_secrets) = building.await.ok()?;
         let fingerprint = with_secrets
             .secret
             .as_ref()
@@ -251,6 +262,7 @@ impl Recorder {
     }
 
     /// Records the repository in the replicated state, unless the cluster knows another one under its name.
+    /// `state.level` is the feature level, which shows what all agents can apply.
     async fn announce(
         &self,
         opened: &OpenRepository,
@@ -267,20 +279,26 @@ impl Recorder {
             encrypted: opened.plain.has_key(),
             latest_record: latest_record.cloned(),
         };
-        if state.level >= RECORD_LEVEL
-            && known.is_none_or(|known| *known != repository && opened.plain.is_or_replaces(&known.id))
-        {
-            let command = Command::RecordRepository {
-                name: name.to_owned(),
-                repository,
-                previous_id: known.map(|known| known.id.clone()),
-            };
-            if let Err(error) = self.consensus.propose(command, RETRY_INTERVAL).await {
-                tracing::debug!(%error, repository = name, "could not record the repository's ID; retrying");
+        if state.level < RECORD_LEVEL {
+            return;
+        }
+        if let Some(known) = known {
+            let is_unchanged = *known == repository;
+            if is_unchanged || !opened.plain.is_or_replaces(&known.id) {
+                return;
             }
+        }
+        let command = Command::RecordRepository {
+            name: name.to_owned(),
+            repository,
+            previous_id: known.map(|known| known.id.clone()),
+        };
+        if let Err(error) = self.consensus.propose(command, RETRY_INTERVAL).await {
+            tracing::debug!(%error, repository = name, "could not record the repository's ID; retrying");
         }
     }
 
+    /// Writes `record` to the repository, unless this node has already stored the same content. Returns its ID.
     async fn store(
         &mut self,
         opened: &OpenRepository,

@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 use repository::{Error, IncarnationKey, Owner, Repository, RepositoryConfig};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long a failure to open a repository is cached. The archiver retries every second.
@@ -38,17 +37,32 @@ pub(super) struct RepositorySet {
 /// One configured repository, and its handle once it is open.
 struct RepositorySlot {
     config: RepositoryConfig,
-    open: Arc<tokio::sync::Mutex<Option<OpenRepository>>>,
+    /// `None` until the repository is open. An attempt to open it holds this lock until it ends.
+    handle: Arc<tokio::sync::Mutex<Option<OpenRepository>>>,
+    /// Separate from `handle`, so that it can be read during an attempt.
+    status: Mutex<SlotStatus>,
+}
+
+type HandleGuard = tokio::sync::OwnedMutexGuard<Option<OpenRepository>>;
+
+/// What is known about the health of one repository.
+struct SlotStatus {
     /// When the first caller that timed out began to wait, if the repository is still opening.
-    slow_since: Mutex<Option<Instant>>,
-    /// When and why the last attempt to open the repository failed.
-    last_error: Mutex<Option<(Instant, String)>>,
-    /// The last attempt to open the repository failed because of the encryption key.
-    lacks_key: AtomicBool,
+    slow_since: Option<Instant>,
+    /// Set if the last attempt to open the repository has failed.
+    last_failure: Option<OpenFailure>,
     /// The repository has the cluster's ID, but not what the primary has written.
-    is_copy: AtomicBool,
+    is_copy: bool,
     /// When `recheck_in_background` last started a check.
-    last_check: Mutex<Instant>,
+    last_check: Instant,
+}
+
+#[derive(Clone)]
+struct OpenFailure {
+    at: Instant,
+    message: String,
+    /// Whether the encryption key was the cause.
+    lacks_key: bool,
 }
 
 /// The repository IDs that this node expects, and the view that provides the cluster's ID.
@@ -84,12 +98,13 @@ impl RepositorySet {
         let slots = config.repositories.iter().map(|config| {
             Arc::new(RepositorySlot {
                 config: config.clone(),
-                open: Arc::default(),
-                slow_since: Mutex::default(),
-                last_error: Mutex::default(),
-                lacks_key: AtomicBool::new(false),
-                is_copy: AtomicBool::new(false),
-                last_check: Mutex::new(Instant::now()),
+                handle: Arc::default(),
+                status: Mutex::new(SlotStatus {
+                    slow_since: None,
+                    last_failure: None,
+                    is_copy: false,
+                    last_check: Instant::now(),
+                }),
             })
         });
         RepositorySet {
@@ -117,7 +132,7 @@ impl RepositorySet {
         self.usable_without(incarnation, &BTreeSet::new()).await
     }
 
-    /// Like `usable`, for a job, which outlasts throttling.
+    /// Like `usable`, but the `plain` handles retry for longer, so that a job survives throttling by the store.
     pub(super) async fn usable_for_job(
         &self,
         incarnation: &IncarnationKey,
@@ -167,7 +182,7 @@ impl RepositorySet {
     pub(super) fn lacks_key(&self) -> bool {
         self.slots
             .iter()
-            .any(|slot| slot.lacks_key.load(Ordering::Relaxed))
+            .any(|slot| slot.last_failure().is_some_and(|failure| failure.lacks_key))
     }
 
     /// Returns the status of each repository.
@@ -189,9 +204,10 @@ impl RepositorySet {
         rows.collect()
     }
 
+    /// Records whether the repository `name` is only a copy of the one that the primary writes to.
     pub(super) fn set_is_copy(&self, name: &str, is_copy: bool) {
         for slot in self.slots.iter().filter(|slot| slot.config.name == name) {
-            slot.is_copy.store(is_copy, Ordering::Relaxed);
+            slot.status.lock().is_copy = is_copy;
         }
     }
 
@@ -212,26 +228,39 @@ impl RepositorySet {
 }
 
 impl RepositorySlot {
+    fn last_failure(&self) -> Option<OpenFailure> {
+        self.status.lock().last_failure.clone()
+    }
+
+    /// Describes the repository's current problem, if it has one.
     fn error(&self, view: &ArchiveView) -> Option<String> {
-        if self.slow_since.lock().is_some() {
+        if self.status.lock().slow_since.is_some() {
             return Some(self.still_opening().to_string());
         }
-        if let Some((_, why)) = self.last_error.lock().as_ref() {
-            return Some(why.clone());
+        if let Some(failure) = self.last_failure() {
+            return Some(failure.message);
         }
         self.not_shared(view).map(|error| error.to_string())
     }
 
+    /// Returns the open repository without waiting. Returns `None` if it is not open, or if another task holds the lock.
+    fn handle_if_available(&self) -> Option<Repository> {
+        let handle = self.handle.try_lock().ok()?;
+        handle.as_ref().map(|opened| opened.plain.clone())
+    }
+
+    /// Returns an error if this node is known to use another repository than the primary. That cannot be known until
+    /// the cluster has recorded the repository's ID and this node has opened it, so the result is `None` until then.
     fn not_shared(&self, view: &ArchiveView) -> Option<Error> {
         let known = view.repositories.get(&self.config.name)?;
-        let opened = self.open.try_lock().ok()?.as_ref()?.plain.clone();
+        let opened = self.handle_if_available()?;
         let why = if !opened.is_or_replaces(&known.id) {
             format!(
                 "its ID is {} on this node, but the cluster's is {}",
                 opened.id(),
                 known.id
             )
-        } else if self.is_copy.load(Ordering::Relaxed) {
+        } else if self.status.lock().is_copy {
             "this node does not find what the primary has written, so one of them uses a copy".to_owned()
         } else {
             return None;
@@ -239,8 +268,7 @@ impl RepositorySlot {
         Some(self.unusable(why))
     }
 
-    /// Opens the repository unless it is already open. Waits for at most `timeout`, less the time that has passed
-    /// since an earlier caller began to wait in vain.
+    /// Opens the repository unless it is already open, or has failed recently. Waits for at most `timeout`.
     async fn open(
         self: &Arc<Self>,
         incarnation: &IncarnationKey,
@@ -252,30 +280,20 @@ impl RepositorySlot {
             return Err(self.unusable("the agent has not loaded its cluster ID yet"));
         }
         let begun = Instant::now();
-        let timeout =
-            timeout.saturating_sub(self.slow_since.lock().map_or(Duration::ZERO, |at| at.elapsed()));
-        let Ok(mut open) = tokio::time::timeout(timeout, Arc::clone(&self.open).lock_owned()).await else {
+        let timeout = timeout.saturating_sub(self.time_already_waited());
+        let locking = Arc::clone(&self.handle).lock_owned();
+        let Ok(mut handle) = tokio::time::timeout(timeout, locking).await else {
             return Err(self.mark_slow(begun));
         };
-        // Reuse the open handle unless a write through it was rejected because of the encryption key or the owner.
-        open.take_if(|opened| opened.plain.was_rejected());
-        if let Some(opened) = open.as_ref().filter(|opened| opened.incarnation == *incarnation) {
-            *self.slow_since.lock() = None;
-            self.recheck_in_background(opened);
-            return Ok(opened.clone());
+        if let Some(opened) = self.reuse_or_evict(&mut handle, incarnation) {
+            return Ok(opened);
         }
         if let Some(error) = self.recent_error() {
             return Err(error);
         }
-        let (slot, incarnation, context) = (Arc::clone(self), incarnation.clone(), Arc::clone(context));
-        // Open in a separate task, so that the caller can time out. The lock prevents concurrent attempts.
-        let opening = tokio::spawn(async move {
-            let opened = try_open(&slot.config, &context, &incarnation).await;
-            slot.record_attempt(opened.as_ref().err());
-            let opened = opened?;
-            *open = Some(opened.clone());
-            Ok(opened)
-        });
+        // Open in a separate task, so that the attempt continues if this caller times out.
+        let attempt = Arc::clone(self).attempt_open(handle, incarnation.clone(), Arc::clone(context));
+        let opening = tokio::spawn(attempt);
         match tokio::time::timeout(timeout.saturating_sub(begun.elapsed()), opening).await {
             Ok(Ok(opened)) => opened,
             // The opening task panicked or was canceled.
@@ -284,23 +302,65 @@ impl RepositorySlot {
         }
     }
 
+    /// Returns how long ago an earlier caller began to wait in vain for the running attempt.
+    fn time_already_waited(&self) -> Duration {
+        let slow_since = self.status.lock().slow_since;
+        slow_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Returns the open repository if it can be used for `incarnation`. Evicts it if a write through it was rejected
+    /// because of the encryption key or the owner.
+    fn reuse_or_evict(
+        self: &Arc<Self>,
+        handle: &mut HandleGuard,
+        incarnation: &IncarnationKey,
+    ) -> Option<OpenRepository> {
+        if handle.as_ref().is_some_and(|opened| opened.plain.was_rejected()) {
+            **handle = None;
+        }
+        let opened = handle
+            .as_ref()
+            .filter(|opened| opened.incarnation == *incarnation)?;
+        self.status.lock().slow_since = None;
+        self.recheck_in_background(opened);
+        Some(opened.clone())
+    }
+
+    /// Opens the repository, and stores it in `handle`. Holding that lock prevents concurrent attempts.
+    async fn attempt_open(
+        self: Arc<Self>,
+        mut handle: HandleGuard,
+        incarnation: IncarnationKey,
+        context: Arc<OpenContext>,
+    ) -> Result<OpenRepository, Error> {
+        let opened = try_open(&self.config, &context, &incarnation).await;
+        self.record_attempt(opened.as_ref().err());
+        let opened = opened?;
+        *handle = Some(opened.clone());
+        Ok(opened)
+    }
+
     /// Repeats the error of the last attempt to open the repository, until `RETRY_DELAY` has passed.
     fn recent_error(&self) -> Option<Error> {
-        let (failed_at, why) = self.last_error.lock().clone()?;
-        if failed_at.elapsed() >= RETRY_DELAY {
+        let OpenFailure { at, message, .. } = self.last_failure()?;
+        if at.elapsed() >= RETRY_DELAY {
             return None;
         }
         // Strip the prefix that the new error adds again.
         let prefix = format!("repository \"{}\": ", self.config.name);
-        Some(self.unusable(why.strip_prefix(&prefix).unwrap_or(why.as_str())))
+        Some(self.unusable(message.strip_prefix(&prefix).unwrap_or(message.as_str())))
     }
 
     /// Records the end of an attempt to open the repository. `error` is `None` if it has succeeded.
     fn record_attempt(&self, error: Option<&Error>) {
-        *self.last_error.lock() = error.map(|error| (Instant::now(), error.to_string()));
-        let lacks_key = matches!(error, Some(Error::KeyRejected { .. } | Error::Key { .. }));
-        self.lacks_key.store(lacks_key, Ordering::Relaxed);
-        *self.slow_since.lock() = None;
+        let mut status = self.status.lock();
+        status.last_failure = error.map(|error| OpenFailure {
+            at: Instant::now(),
+            message: error.to_string(),
+            lacks_key: matches!(error, Error::KeyRejected { .. } | Error::Key { .. }),
+        });
+        status.slow_since = None;
+        drop(status);
         if let Some(error) = error {
             tracing::error!(repository = self.config.name, %error, "could not open repository; unarchived WAL remains in pg_wal");
         }
@@ -309,11 +369,12 @@ impl RepositorySlot {
     /// Periodically checks the repository in the background. While the agent runs, a bucket can be emptied and
     /// reinitialized, or its data key deleted.
     fn recheck_in_background(self: &Arc<Self>, opened: &OpenRepository) {
-        let mut last_check = self.last_check.lock();
-        if last_check.elapsed() < RECHECK_INTERVAL {
+        let mut status = self.status.lock();
+        if status.last_check.elapsed() < RECHECK_INTERVAL {
             return;
         }
-        *last_check = Instant::now();
+        status.last_check = Instant::now();
+        drop(status);
         let (slot, opened) = (Arc::clone(self), opened.clone());
         tokio::spawn(async move {
             let repository = &slot.config.name;
@@ -329,7 +390,7 @@ impl RepositorySlot {
                 }
                 Err(error @ (Error::WrongRepository { .. } | Error::KeyRejected { .. })) => {
                     tracing::warn!(repository, %error, "reopening repository");
-                    *slot.open.lock().await = None;
+                    *slot.handle.lock().await = None;
                 }
                 // The next operation on the repository reports the error.
                 Err(_) => {}
@@ -340,8 +401,10 @@ impl RepositorySlot {
     /// Records that a caller has waited in vain since `begun`. Returns the error for this caller.
     fn mark_slow(&self, begun: Instant) -> Error {
         // The opening task clears the time, so set it only if that task still holds the lock.
-        let mut since = self.slow_since.lock();
-        *since = self.open.try_lock().is_err().then(|| since.unwrap_or(begun));
+        let mut status = self.status.lock();
+        let is_opening = self.handle.try_lock().is_err();
+        let first_wait = status.slow_since.unwrap_or(begun);
+        status.slow_since = is_opening.then_some(first_wait);
         self.still_opening()
     }
 
@@ -382,12 +445,7 @@ async fn try_open(
         at_ms: i64::try_from(stamp().0).unwrap_or(i64::MAX),
     };
     plain.check_key(incarnation).await?;
-    if !view.former_cluster_ids.is_empty()
-        && let Some((_, current)) = repository::owner(&plain, incarnation).await?
-        && view.former_cluster_ids.contains(&current.cluster_id)
-    {
-        repository::take_over(&plain, incarnation, &owner).await?;
-    }
+    take_over_from_former_cluster(&plain, incarnation, &view.former_cluster_ids, &owner).await?;
     let plain = plain.owned_by(incarnation, &owner).await?;
     let wal = plain.with_wal_data_key(incarnation).await?;
     tracing::info!(repository = name, id = plain.id(), "opened repository");
@@ -396,6 +454,23 @@ async fn try_open(
         plain,
         incarnation: incarnation.clone(),
     })
+}
+
+/// A cluster that was rebuilt after a disaster has a new ID, but continues the archive of the cluster that it replaces.
+/// Transfers the incarnation to `new_owner` if such a former cluster still owns it.
+async fn take_over_from_former_cluster(
+    plain: &Repository,
+    incarnation: &IncarnationKey,
+    former_cluster_ids: &[String],
+    new_owner: &Owner,
+) -> Result<(), Error> {
+    if !former_cluster_ids.is_empty()
+        && let Some((_, current)) = repository::owner(plain, incarnation).await?
+        && former_cluster_ids.contains(&current.cluster_id)
+    {
+        repository::take_over(plain, incarnation, new_owner).await?;
+    }
+    Ok(())
 }
 
 /// Opens the repository that the cluster knows under the configured name. Only the primary initializes a new one, so
@@ -409,8 +484,9 @@ async fn open_expected(
     recorded_id: Option<&str>,
 ) -> Result<Repository, Error> {
     let Some(known) = view.repositories.get(&config.name) else {
+        // The cluster has not recorded this repository yet, and `open_to_write` would initialize a missing one.
         if view.defers_to_primary && recorded_id.is_none() {
-            Repository::open(config).await?;
+            require_initialized(config).await?;
         }
         return Repository::open_to_write(config, recorded_id).await;
     };
@@ -422,6 +498,11 @@ async fn open_expected(
         }
         opened => opened,
     }
+}
+
+/// Fails unless the repository exists. Opening it for reading creates nothing.
+async fn require_initialized(config: &RepositoryConfig) -> Result<(), Error> {
+    Repository::open(config).await.map(drop)
 }
 
 #[cfg(test)]
@@ -462,7 +543,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("create a directory");
         let repositories = RepositorySet::new(&config_in(&dir), Arc::new(view));
         let (slot, incarnation) = (&repositories.slots[0], IncarnationKey::from_parts("demo", "7"));
-        let opening = slot.open.lock().await;
+        let opening = slot.handle.lock().await;
         let impatient = slot.open(&incarnation, &repositories.context, Duration::ZERO);
         assert!(impatient.await.is_err());
         let (opened, ()) = tokio::join!(repositories.open_all(&incarnation), async {
@@ -482,7 +563,7 @@ mod tests {
         let starting = RepositorySet::new(&config, Arc::new(ArchiveView::default));
         assert!(starting.open_all(&incarnation).await.is_err());
         assert!(
-            starting.slots[0].last_error.lock().is_none(),
+            starting.slots[0].last_failure().is_none(),
             "an unknown cluster ID was cached"
         );
         let open_id = async || {
@@ -490,8 +571,8 @@ mod tests {
             let long_ago = Instant::now()
                 .checked_sub(RECHECK_INTERVAL)
                 .expect("the uptime should exceed the recheck interval");
-            *repositories.slots[0].last_check.lock() = long_ago;
-            *repositories.slots[0].last_error.lock() = None;
+            repositories.slots[0].status.lock().last_check = long_ago;
+            repositories.slots[0].status.lock().last_failure = None;
             repositories
                 .open_all(&incarnation)
                 .await

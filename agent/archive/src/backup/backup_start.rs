@@ -2,6 +2,9 @@
 //!
 //! An incremental backup reuses blocks of its chain: its parent and the parent's ancestors. An `incarnation` is the
 //! part of a repository that belongs to one cluster name and system identifier.
+//!
+//! `source` describes the server that is backed up. `view.packs_backups` is set once every agent can read the backup
+//! format that reusing blocks requires.
 
 use crate::backup::backup_runtime::BackupRuntime;
 use crate::backup::backups::BackupJob;
@@ -9,6 +12,7 @@ use crate::backup::error::BackupError;
 use crate::backup::incremental::{self, BackupScope};
 use agent_ports::wall_time::now_ms;
 use agent_ports::{PortError, SourceFacts};
+use pg_formats::Lsn;
 use proto::archive::SwitchWalRequest;
 use repository::{
     BackupIdentity, BackupMetadata, BackupWriter, BlockReuse, Error, IncarnationKey, InterruptedBackup,
@@ -46,14 +50,12 @@ impl BackupJob {
                 return Ok(None);
             }
         };
-        let (begun, mut replayed) = (Instant::now(), source.position);
-        while replayed < target && !source.is_delayed && begun.elapsed() < REPLAY_TIMEOUT {
-            tokio::time::sleep(REPLAY_POLL_INTERVAL).await;
-            replayed = self.archive.source.facts().await?.position;
-        }
+        let replayed = self.poll_replay(source, target).await?;
         let behind = Size(target.bytes_since(replayed));
         if replayed < target {
-            if replayed == source.position && !source.is_delayed {
+            // A delayed standby lags on purpose.
+            let is_stuck = replayed == source.position && !source.is_delayed;
+            if is_stuck {
                 return Err(BackupError::ReplayStuck { replayed, behind });
             }
             warnings.push(format!(
@@ -63,7 +65,21 @@ impl BackupJob {
         Ok(Some(behind.0))
     }
 
-    /// Returns a writer that must be used on `runtime`.
+    /// Waits until the standby has replayed `target`, or the timeout has passed, and returns its position. Does not wait
+    /// for a standby with an apply delay.
+    async fn poll_replay(&self, source: &SourceFacts, target: Lsn) -> Result<Lsn, BackupError> {
+        if source.is_delayed {
+            return Ok(source.position);
+        }
+        let (begun, mut replayed) = (Instant::now(), source.position);
+        while replayed < target && begun.elapsed() < REPLAY_TIMEOUT {
+            tokio::time::sleep(REPLAY_POLL_INTERVAL).await;
+            replayed = self.archive.source.facts().await?.position;
+        }
+        Ok(replayed)
+    }
+
+    /// Chooses the earlier backups whose blocks can be reused, and returns a writer that must be used on `runtime`.
     pub(super) async fn open_writer(
         &self,
         runtime: &BackupRuntime,
@@ -84,7 +100,7 @@ impl BackupJob {
         let chain = self.keep_if_reusable(chain);
 
         // A resumed backup keeps its ID.
-        let mut identity = BackupIdentity {
+        let identity = BackupIdentity {
             id: interrupted.as_ref().map_or(&self.id, |it| &it.id).clone(),
             incarnation: incarnation.clone(),
             system_id: source.system_id,
@@ -106,13 +122,27 @@ impl BackupJob {
             interrupted,
             ..no_reuse.clone()
         };
+        self.begin_or_fall_back(runtime, repositories, identity, reuse, no_reuse)
+            .await
+    }
+
+    /// Begins the backup with `reuse`. If an earlier backup cannot be read, begins a new full backup with `no_reuse`.
+    async fn begin_or_fall_back(
+        &self,
+        runtime: &BackupRuntime,
+        repositories: &[Repository],
+        mut identity: BackupIdentity,
+        reuse: BlockReuse,
+        no_reuse: BlockReuse,
+    ) -> Result<BackupWriter, BackupError> {
         match self
             .spawn_writer(runtime, repositories, identity.clone(), reuse)
             .await?
         {
             Err(error @ (Error::Damaged { .. } | Error::Missing { .. })) => {
                 self.fall_back_to_full(format!("could not read an earlier backup: {error}"));
-                (identity.id, identity.parent) = (self.id.clone(), None);
+                identity.id.clone_from(&self.id);
+                identity.parent = None;
                 self.set_resumed_id(None);
                 Ok(self
                     .spawn_writer(runtime, repositories, identity, no_reuse)

@@ -16,25 +16,33 @@ use std::path::Path;
 const MAX_FINDINGS: usize = 20;
 const FULL_FILE_BYTES: u64 = PAGES_PER_FILE as u64 * PAGE_SIZE as u64;
 
-/// A file that the backup lacks, or has only in part.
+/// A file that the backup must contain.
+struct ExpectedFile<'a> {
+    /// The relation's first file, which the catalogs name.
+    first_file: &'a str,
+    path: String,
+    min_bytes: u64,
+    /// The following file of the relation, if its contents prove that this one was full.
+    next_file: Option<&'a str>,
+}
+
+/// An expected file that the backup lacks, or has only in part. Concurrent changes may still explain that.
 #[derive(Debug, PartialEq, Eq)]
 struct Suspect<'a> {
-    /// The file that the catalogs name.
-    required: &'a str,
+    first_file: &'a str,
     path: String,
     /// The size in the backup, or `None` if the file is missing.
     bytes: Option<u64>,
-    /// The later file of the relation, which proves that this one was full.
-    next: Option<&'a str>,
+    next_file: Option<&'a str>,
 }
 
 impl Suspect<'_> {
     /// Returns false if the relation was dropped, has grown or was truncated since `before` was read.
     fn is_confirmed(&self, data_dir: &Path, before: &RequiredFiles, after: &RequiredFiles) -> bool {
-        if after.min_bytes.get(self.required) != before.min_bytes.get(self.required) {
+        if after.min_bytes.get(self.first_file) != before.min_bytes.get(self.first_file) {
             return false;
         }
-        let Some(next) = self.next else { return true };
+        let Some(next) = self.next_file else { return true };
         let size = |path: &str| {
             os_account::scope(|| data_dir.join(path).metadata())
                 .ok()
@@ -61,14 +69,6 @@ struct Finding {
     text: String,
 }
 
-/// A file that the backup must contain. The fields are those of [`Suspect`].
-struct ExpectedFile<'a> {
-    required: &'a str,
-    path: String,
-    min_bytes: u64,
-    next: Option<&'a str>,
-}
-
 /// Returns the files that are missing or too short, given the `sizes` of the copied files.
 fn suspects<'a>(
     required: &'a RequiredFiles,
@@ -78,12 +78,13 @@ fn suspects<'a>(
     let mut expected = Vec::new();
     for (path, min_bytes) in &required.min_bytes {
         expected.push(ExpectedFile {
-            required: path.as_str(),
+            first_file: path.as_str(),
             path: path.clone(),
             min_bytes: *min_bytes,
-            next: None,
+            next_file: None,
         });
     }
+    // `PageCheck::None` means that pages or files have a nondefault size, so the size of a full file is unknown.
     if check != PageCheck::None {
         let nonempty = sizes.iter().filter(|(_, bytes)| **bytes > 0);
         expected.extend(nonempty.filter_map(|(&path, _)| file_before(path, required)));
@@ -94,10 +95,10 @@ fn suspects<'a>(
         let bytes = sizes.get(file.path.as_str()).copied();
         if bytes.is_none_or(|bytes| bytes < file.min_bytes) {
             found.push(Suspect {
-                required: file.required,
+                first_file: file.first_file,
                 path: file.path,
                 bytes,
-                next: file.next,
+                next_file: file.next_file,
             });
         }
     }
@@ -116,15 +117,17 @@ fn file_before<'a>(next: &'a str, required: &'a RequiredFiles) -> Option<Expecte
         format!("{first}.{number}")
     };
     Some(ExpectedFile {
-        required: first.as_str(),
+        first_file: first.as_str(),
         path,
         min_bytes: FULL_FILE_BYTES,
-        next: Some(next),
+        next_file: Some(next),
     })
 }
 
-/// Describes the damage, with the names of the relations. `required` was read after the start of the backup and before
-/// the copy, which has used `check`. It gains the errors of a second reading.
+/// Describes the damage, with the names of the relations. `check` is how thoroughly the copy has verified pages.
+///
+/// `required` was read from the catalogs after the start of the backup and before the copy. If a file seems lost, the
+/// catalogs are read again, and the errors of that reading are added to `required.damaged` and `required.unchecked`.
 pub(crate) async fn find(
     source: &dyn BackupSource,
     data_dir: &Path,
@@ -134,19 +137,20 @@ pub(crate) async fn find(
     stopped: &BackupStopped,
 ) -> Result<Vec<String>, PortError> {
     let mut suspects = suspects(required, &copied.sizes().collect(), check);
-    let mut again = RequiredFiles::default();
+    let mut required_after_copy = RequiredFiles::default();
     if !suspects.is_empty() {
-        again = source.required_files().await?;
-        suspects.retain(|it| it.is_confirmed(data_dir, required, &again));
+        required_after_copy = source.required_files().await?;
+        suspects.retain(|it| it.is_confirmed(data_dir, required, &required_after_copy));
     }
     let mut findings = Vec::from_iter(suspects.into_iter().map(Suspect::into_finding));
     // If checksums were turned off meanwhile, an incorrect one means nothing.
-    if stopped.page_check >= check {
+    let check_is_still_valid = stopped.page_check >= check;
+    if check_is_still_valid {
         findings.extend(copied.damaged_pages.iter().map(invalid_page));
     }
     findings.extend(page_after_wal_end(copied, stopped));
-    append_new(&mut required.damaged, again.damaged);
-    append_new(&mut required.unchecked, again.unchecked);
+    append_new(&mut required.damaged, required_after_copy.damaged);
+    append_new(&mut required.unchecked, required_after_copy.unchecked);
 
     let mut described = required.damaged.clone();
     for Finding { path, text } in findings.into_iter().take(MAX_FINDINGS) {
@@ -165,6 +169,7 @@ fn invalid_page(DamagedPage { path, block }: &DamagedPage) -> Finding {
     }
 }
 
+/// Reports the page with the highest LSN if the backup's WAL does not reach that far.
 fn page_after_wal_end(copied: &CopiedFiles, stopped: &BackupStopped) -> Option<Finding> {
     let (lsn, DamagedPage { path, block }) = copied.newest_page.as_ref()?;
     let wal_end = stopped.wal.last().map(|(_, wal)| wal.end);

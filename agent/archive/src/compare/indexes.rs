@@ -1,5 +1,8 @@
 //! Checks a replica's indexes against their tables: amcheck looks up every row in each B-tree, and `pg_visibility`
 //! finds pages that an index-only scan would wrongly take for all-visible.
+//!
+//! This is the last part of comparing a replica (a live standby or a restored backup) with the primary. It covers the
+//! tables whose rows were found equal (`EqualTable`).
 
 use super::CompareError;
 use super::replica::EqualTable;
@@ -8,6 +11,10 @@ use super::server::{Server, Session};
 use agent_core::cluster::TablePosition;
 use pg_client::{Row, RowError};
 use std::time::Instant;
+
+/// Selects UTC, the two most distant time zones, and each zone that is set for a role or a database.
+const TIME_ZONES: &str = "SELECT unnest('{UTC,Etc/GMT-14,Etc/GMT+12}'::text[]) UNION SELECT substr(setting, 10) \
+    FROM pg_db_role_setting, unnest(setconfig) setting WHERE setting LIKE 'TimeZone=%'";
 
 /// Whether the checks may install the extensions that they need.
 #[derive(Clone, Copy)]
@@ -40,8 +47,8 @@ impl Index {
 struct Checker {
     session: Session,
     /// The quoted schemas of the extensions, if they can be used.
-    amcheck: Option<String>,
-    visibility: Option<String>,
+    amcheck_schema: Option<String>,
+    visibility_schema: Option<String>,
     extensions: Extensions,
 }
 
@@ -57,6 +64,7 @@ pub(super) async fn check(
             continue;
         };
         if let Err(why) = check_database(server, database, tables, extensions, findings).await {
+            // Table 0 stands for the whole database.
             let at = TablePosition {
                 table: 0,
                 block: 0,
@@ -88,21 +96,21 @@ impl Checker {
     async fn open(server: &Server, database: &str, extensions: Extensions) -> Result<Checker, CompareError> {
         let mut checker = Checker {
             session: server.connect(database).await?,
-            amcheck: None,
-            visibility: None,
+            amcheck_schema: None,
+            visibility_schema: None,
             extensions,
         };
-        checker.amcheck = checker.schema_of("amcheck").await?;
+        checker.amcheck_schema = checker.prepare_extension("amcheck").await?;
         // A prepared transaction can make correctly marked rows look too recent.
         let is_idle = "SELECT NOT EXISTS (SELECT FROM pg_prepared_xacts)";
         if matches!(extensions, Extensions::Install) && checker.session.value(is_idle).await? {
-            checker.visibility = checker.schema_of("pg_visibility").await?;
+            checker.visibility_schema = checker.prepare_extension("pg_visibility").await?;
         }
         Ok(checker)
     }
 
     /// Returns the schema of `extension`, after installing it if allowed. Returns `None` if it is not installed.
-    async fn schema_of(&self, extension: &str) -> Result<Option<String>, CompareError> {
+    async fn prepare_extension(&self, extension: &str) -> Result<Option<String>, CompareError> {
         let available = format!("SELECT FROM pg_available_extensions WHERE name = '{extension}'");
         if matches!(self.extensions, Extensions::Install) && !self.session.query(&available).await?.is_empty()
         {
@@ -114,7 +122,7 @@ impl Checker {
         Ok(self.session.query(&schema).await?.optional_value()?)
     }
 
-    /// Returns the statement that limits a query to the remaining time.
+    /// Returns the statement that limits a query to the remaining time, or an empty string if there is no deadline.
     fn time_limit(&self) -> Result<String, CompareError> {
         let Extensions::Existing { deadline } = self.extensions else {
             return Ok(String::new());
@@ -127,11 +135,11 @@ impl Checker {
 
     /// Repeats the failed check of an index with expressions in other time zones. A function that is declared immutable
     /// can depend on the zone of each session that wrote, and then the result does too.
-    async fn confirm(&self, check: &str, error: CompareError) -> Result<(), CompareError> {
-        let zones = "SELECT unnest('{UTC,Etc/GMT-14,Etc/GMT+12}'::text[]) UNION SELECT substr(setting, 10) \
-                     FROM pg_db_role_setting, unnest(setconfig) setting WHERE setting LIKE 'TimeZone=%'";
+    ///
+    /// Succeeds if the check passes in any zone. Returns `error` only if every zone reports the same corruption.
+    async fn recheck_in_time_zones(&self, check: &str, error: CompareError) -> Result<(), CompareError> {
         let mut is_confirmed = true;
-        let zones: Vec<String> = self.session.query(zones).await?.values()?;
+        let zones: Vec<String> = self.session.query(TIME_ZONES).await?.values()?;
         for zone in zones {
             let zone = pg_quote::literal(&zone);
             match self
@@ -140,7 +148,11 @@ impl Checker {
                 .await
             {
                 Ok(_) => return Ok(()),
-                Err(other) if other.is_corruption() => is_confirmed &= other.to_string() == error.to_string(),
+                Err(other) if other.is_corruption() => {
+                    if other.to_string() != error.to_string() {
+                        is_confirmed = false;
+                    }
+                }
                 Err(other) => return Err(other),
             }
         }
@@ -168,7 +180,7 @@ impl Checker {
         let described = table.relation.describe("table", &table.database);
         let indexes = self.indexes_of(table.relation.oid).await?;
         for index in indexes {
-            let Some(schema) = self.amcheck.as_ref().filter(|_| index.is_btree) else {
+            let Some(schema) = self.amcheck_schema.as_ref().filter(|_| index.is_btree) else {
                 findings.unchecked_indexes += 1;
                 continue;
             };
@@ -179,13 +191,7 @@ impl Checker {
                 index.oid
             );
             let text = |error| format!("index \"{}\" of {described}: {error}", index.name);
-            let result = match self.session.query(&check).await {
-                Err(error) if error.is_corruption() && index.has_expressions => {
-                    self.confirm(&check, error).await
-                }
-                result => result.map(drop),
-            };
-            match result {
+            match self.run_index_check(&index, &check).await {
                 Ok(()) => findings.indexes += 1,
                 Err(error) if error.is_corruption() => findings.differences.push((at, text(error))),
                 Err(error) => findings.not_compared.push((at, text(error))),
@@ -194,8 +200,20 @@ impl Checker {
         Ok(())
     }
 
+    /// Runs `check`, the amcheck query for `index`.
+    async fn run_index_check(&self, index: &Index, check: &str) -> Result<(), CompareError> {
+        match self.session.query(check).await {
+            Err(error) if error.is_corruption() && index.has_expressions => {
+                self.recheck_in_time_zones(check, error).await
+            }
+            result => result.map(drop),
+        }
+    }
+
     async fn check_visibility_map(&self, table: &EqualTable, findings: &mut Findings) {
-        let Some(schema) = &self.visibility else { return };
+        let Some(schema) = &self.visibility_schema else {
+            return;
+        };
         let (oid, at) = (table.relation.oid, table.at);
         let described = table.relation.describe("table", &table.database);
         let check = format!("SELECT count(*) FROM {schema}.pg_check_visible('{oid}'::regclass)");

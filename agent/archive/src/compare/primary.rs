@@ -1,4 +1,14 @@
-//! The primary's part of a comparison: takes the snapshots, and reads tables until the time budget is used up.
+//! The primary's part of comparing its data with a replica's. The replica is a live standby, or a backup that a restore
+//! drill has restored. The primary sends a stream of `Reading`s, which the replica repeats:
+//!
+//! 1. It opens the *pin*, a transaction that keeps the row versions of the following snapshots from being removed.
+//! 2. It takes a snapshot of each database, and then notes the WAL position *P*. A replica that has replayed to P can
+//!    read with the same snapshots.
+//! 3. It sends a digest of each range of table blocks, until the time budget is used up. The next comparison continues
+//!    at the `TablePosition` where this one has stopped.
+//!
+//! Sequences ignore snapshots, so they are read before P and, for a drill, again after it. `control` is a superuser's
+//! session that holds no snapshot.
 
 use super::server::{Reader, Server, Session};
 use super::snapshot::Snapshot;
@@ -38,7 +48,9 @@ pub(crate) enum Purpose {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Request {
     pub purpose: Purpose,
+    /// Where the previous comparison has stopped.
     pub from: TablePosition,
+    /// How long tables may be read.
     pub budget: Duration,
 }
 
@@ -49,6 +61,7 @@ pub(crate) struct Position {
     pub lsn: Lsn,
     /// A position after the record at which a recovery to `lsn` stops.
     pub end: Lsn,
+    /// The pin's transaction ID.
     pub pin: u32,
 }
 
@@ -76,6 +89,7 @@ pub(crate) enum Reading {
         table: Table,
         blocks: Blocks,
         digest: Digest,
+        /// Whether DDL since the snapshot may have changed how the values are printed.
         names_changed: bool,
     },
     NotCompared {
@@ -88,6 +102,7 @@ pub(crate) enum Reading {
     },
 }
 
+/// A sequence and its value before P.
 type SequenceReading = (Relation, Result<SequenceValue, CompareError>);
 
 /// A database in which a snapshot is about to be taken.
@@ -98,12 +113,21 @@ struct Opened {
     sequences: Vec<SequenceReading>,
 }
 
-/// A database whose snapshot is held. `S` is what has been read of each sequence.
-struct Held<S> {
+/// A database whose snapshot is held.
+struct Held {
     oid: u32,
     name: String,
     reader: Reader,
-    sequences: Vec<S>,
+    sequences: Vec<SequenceReading>,
+}
+
+/// A held database after P, whose tables remain to be read.
+struct Ready {
+    oid: u32,
+    name: String,
+    reader: Reader,
+    /// One `Reading::Sequence` for each sequence that could be read.
+    sequences: Vec<Reading>,
 }
 
 /// Sends the readings for `request` until they end or the receiver is dropped.
@@ -150,7 +174,7 @@ impl Run<'_> {
         self.skip(oid, 0, format!("database \"{name}\""), why).await;
     }
 
-    /// Performs the primary's steps in the order that [the parent module](super) explains.
+    /// Performs the primary's steps in the order that the module documentation describes.
     async fn read_databases(&self) -> Result<(), CompareError> {
         let purpose = self.request.purpose;
         let control = self.server.connect(MAINTENANCE_DATABASE).await?;
@@ -173,7 +197,7 @@ impl Run<'_> {
         let pin = open_pin(&pin_session, &control).await?;
         let held = self.take_snapshots(opened, &control).await?;
         let mut position = mark_position(&control, pin).await?;
-        // A restored backup stops at P, so it needs the pin no longer.
+        // Dropping the session ends the pin. A standby needs it until the end, but a restored backup stops at P.
         let _pin_session = (purpose == Purpose::Standby).then_some(pin_session);
         let mut databases = Vec::new();
         for database in held {
@@ -199,11 +223,12 @@ impl Run<'_> {
         }
     }
 
+    /// Takes a snapshot in each database, and adds the transactions that are running now to it.
     async fn take_snapshots(
         &self,
         opened: Vec<Opened>,
         control: &Session,
-    ) -> Result<Vec<Held<SequenceReading>>, CompareError> {
+    ) -> Result<Vec<Held>, CompareError> {
         let mut held = Vec::new();
         for Opened {
             oid,
@@ -231,7 +256,7 @@ impl Run<'_> {
     }
 
     /// Adds the value that each sequence has after P, for a drill. Skips the sequences that could not be read.
-    async fn complete_sequences(&self, database: Held<SequenceReading>) -> Held<Reading> {
+    async fn complete_sequences(&self, database: Held) -> Ready {
         let Held {
             oid,
             name,
@@ -256,7 +281,7 @@ impl Run<'_> {
                 }
             }
         }
-        Held {
+        Ready {
             oid,
             name,
             reader,
@@ -266,16 +291,11 @@ impl Run<'_> {
 
     /// Reads the tables, and sends the last message. `next` is the position after `databases`. For a standby, the
     /// snapshot is then kept until the grace period ends.
-    async fn read_within_budget(
-        &self,
-        databases: Vec<Held<Reading>>,
-        pin: u32,
-        mut next: Option<TablePosition>,
-    ) {
+    async fn read_within_budget(&self, databases: Vec<Ready>, pin: u32, mut next: Option<TablePosition>) {
         let deadline = Instant::now() + self.request.budget;
-        let mut kept = None;
+        let mut reader_for_standby = None;
         for (index, database) in databases.into_iter().enumerate() {
-            let Held {
+            let Ready {
                 oid,
                 name,
                 reader,
@@ -288,7 +308,7 @@ impl Run<'_> {
             let stopped_at = self
                 .read_database(oid, &name, &reader, pin, sequences, deadline)
                 .await;
-            kept = (self.request.purpose == Purpose::Standby).then_some(reader);
+            reader_for_standby = (self.request.purpose == Purpose::Standby).then_some(reader);
             match stopped_at {
                 Ok(None) => {}
                 Ok(at @ Some(_)) => {
@@ -299,7 +319,7 @@ impl Run<'_> {
             }
         }
         self.send(Reading::Finished { next }).await;
-        if kept.is_some() {
+        if reader_for_standby.is_some() {
             tokio::time::sleep_until((deadline + STANDBY_GRACE).into()).await;
         }
     }
@@ -309,10 +329,10 @@ impl Run<'_> {
         &self,
         control: &Session,
     ) -> Result<(Vec<Opened>, Option<TablePosition>), CompareError> {
-        let share = "SELECT greatest(1, (current_setting('max_connections')::int - count(*)) / 4) \
+        let quarter_of_free_connections = "SELECT greatest(1, (current_setting('max_connections')::int - count(*)) / 4) \
                      FROM pg_stat_activity WHERE backend_type = 'client backend'";
         let limit = match self.request.purpose {
-            Purpose::Drill => MAX_DATABASES.min(control.value(share).await?),
+            Purpose::Drill => MAX_DATABASES.min(control.value(quarter_of_free_connections).await?),
             Purpose::Standby | Purpose::Sequences => 1,
         };
         let mut databases = control.query(DATABASES).await?.read(Database::from_row)?;
@@ -397,8 +417,8 @@ impl Run<'_> {
                 Ok(Some(block)) => return Ok(Some(TablePosition { block, ..at })),
                 Err(why) => {
                     self.skip(database, at.table, object, &why).await;
-                    // The watchdog has ended the snapshot, so the remaining tables need a new one.
-                    if reader.query("SELECT").await.is_err() {
+                    // Without the snapshot, the remaining tables are left to the next comparison.
+                    if has_lost_snapshot(reader).await {
                         let table = at.table.saturating_add(1);
                         return Ok(Some(TablePosition {
                             database,
@@ -441,6 +461,11 @@ impl Run<'_> {
             }
         }
     }
+}
+
+/// The watchdog terminates a session whose snapshot blocks another process. Even an empty query then fails.
+async fn has_lost_snapshot(reader: &Reader) -> bool {
+    reader.query("SELECT").await.is_err()
 }
 
 fn sequence_reading(relation: Relation, before: SequenceValue, after: Option<i128>) -> Reading {

@@ -44,17 +44,25 @@ impl Database {
     }
 }
 
-/// A sequence whose value on the replica is not known to be right.
-struct OpenSequence {
-    at: TablePosition,
-    object: String,
-    relation: Relation,
-    /// The primary's logged value before the replica's position.
+/// The primary's values of a sequence. A *logged* value is the last one that the WAL covers, so it is the same on every
+/// server that has replayed to the same position.
+#[derive(Clone, Copy)]
+struct PrimaryValues {
+    /// The logged value before the replica's position.
     before: i128,
-    /// The primary's value at the replica's position, if the replica has stopped there.
+    /// The logged value after that position, if the replica has stopped there.
     after: Option<i128>,
     /// The value that the primary had last returned at the time of `before`.
     last_value: Option<i128>,
+}
+
+/// A sequence whose value on the replica is not known to be right.
+struct OpenSequence {
+    at: TablePosition,
+    /// Names the sequence in messages.
+    object: String,
+    relation: Relation,
+    primary: PrimaryValues,
     /// The replica's logged value.
     found: i128,
 }
@@ -92,6 +100,7 @@ impl Replica {
 
     /// Repeats a reading. The server must have replayed to the primary's position.
     pub(crate) async fn compare(&mut self, archive: &Archive, reading: Reading) {
+        // A database's sequences arrive together, so any other reading follows the last of them.
         if !matches!(reading, Reading::Sequence { .. }) {
             self.settle_sequences(archive).await;
         }
@@ -108,7 +117,14 @@ impl Replica {
                 before,
                 after,
                 last_value,
-            } => self.compare_sequence(relation, before, after, last_value).await,
+            } => {
+                let primary = PrimaryValues {
+                    before,
+                    after,
+                    last_value,
+                };
+                self.compare_sequence(relation, primary).await;
+            }
             Reading::Range {
                 table,
                 blocks,
@@ -125,7 +141,8 @@ impl Replica {
         }
     }
 
-    /// Opens the database that the following readings belong to, with the primary's snapshot.
+    /// Opens the database that the following readings belong to, with the primary's snapshot. `pin` is the ID of
+    /// the primary's transaction that keeps the snapshot's row versions from being removed.
     async fn enter_database(&mut self, oid: u32, name: String, snapshot: &Snapshot, pin: u32) {
         self.database = None;
         self.abandoned = None;
@@ -158,9 +175,12 @@ impl Replica {
         false
     }
 
+    /// Compares one range of a table. The table counts as equal once its last range, which has no end, is equal.
     async fn compare_range(&mut self, table: Table, blocks: Blocks, expected: &Digest, names_changed: bool) {
-        let is_wanted = self.abandoned != Some(table.relation.oid);
-        let Some(database) = self.database.as_ref().filter(|_| is_wanted) else {
+        if self.abandoned == Some(table.relation.oid) {
+            return;
+        }
+        let Some(database) = &self.database else {
             return;
         };
         let result = judge_range(&database.reader, &table, blocks, expected, names_changed).await;
@@ -181,13 +201,8 @@ impl Replica {
         }
     }
 
-    async fn compare_sequence(
-        &mut self,
-        relation: Relation,
-        before: i128,
-        after: Option<i128>,
-        last_value: Option<i128>,
-    ) {
+    /// Records the result for a sequence, or leaves it open if it seems to differ.
+    async fn compare_sequence(&mut self, relation: Relation, primary: PrimaryValues) {
         let Some(database) = &self.database else {
             return;
         };
@@ -201,14 +216,12 @@ impl Replica {
             (Ok(true), _) => return self.record_sequence(at, &object, Err(CompareError::Redefined)),
             (Err(why), _) => return self.record_sequence(at, &object, Err(why)),
         };
-        match judge_sequence(before, found, after.unwrap_or(before)) {
+        match judge_sequence(primary.before, found, primary.after.unwrap_or(primary.before)) {
             Ok(Verdict::Different(_)) => self.open_sequences.push(OpenSequence {
                 at,
                 object,
                 relation,
-                before,
-                after,
-                last_value,
+                primary,
                 found,
             }),
             result => self.record_sequence(at, &object, result),
@@ -270,11 +283,15 @@ impl OpenSequence {
             } if *relation == self.relation => Some((*before, *last_value)),
             _ => None,
         });
-        let (logged, last_value) = reading.ok_or(CompareError::Redefined)?;
-        match judge_sequence(self.before, self.found, self.after.unwrap_or(logged))? {
-            Verdict::Different(_) if (logged, last_value) != (self.before, self.last_value) => {
-                Err(CompareError::SequenceMoved)
-            }
+        let (logged_now, last_value_now) = reading.ok_or(CompareError::Redefined)?;
+        let PrimaryValues {
+            before,
+            after,
+            last_value,
+        } = self.primary;
+        let was_used_since = logged_now != before || last_value_now != last_value;
+        match judge_sequence(before, self.found, after.unwrap_or(logged_now))? {
+            Verdict::Different(_) if was_used_since => Err(CompareError::SequenceMoved),
             verdict => Ok(verdict),
         }
     }

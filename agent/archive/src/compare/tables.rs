@@ -1,4 +1,8 @@
-//! The queries that read tables and sequences.
+//! The queries with which a comparison reads tables and sequences, on the primary and on a replica alike.
+//!
+//! A table is read in ranges of blocks, each of which yields a `Digest`. Both servers use a `Reader`, a session with the
+//! same snapshot, so equal data gives equal digests. DDL escapes that snapshot: it can rewrite a table or change how its
+//! values are printed. It leaves a recent `xmax` in the system catalogs, which `is_redefined` and `names_changed` detect.
 
 use super::CompareError;
 use super::server::Reader;
@@ -9,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// The first version that can scan a range of blocks.
 const TID_RANGE_VERSION: u32 = 140_000;
 
-/// The system catalogs that PostgreSQL updates in place, which no snapshot hides, with their other important columns.
+/// The system catalogs that PostgreSQL updates in place, which no snapshot hides, each with the columns to compare.
 const UPDATED_IN_PLACE: [(&str, &[&str]); 3] = [
     (
         "pg_class",
@@ -130,7 +134,8 @@ impl SequenceValue {
     }
 }
 
-/// Returns whether any of these catalog rows was updated or deleted by a recent transaction.
+/// Returns whether a transaction that the reader's snapshot may not see has updated or deleted any of these catalog rows.
+/// Each of `sources` is a catalog's name, optionally with a `WHERE` clause.
 async fn any_changed(reader: &Reader, sources: &[String]) -> Result<bool, CompareError> {
     let sources: Vec<String> = sources
         .iter()
@@ -222,6 +227,7 @@ impl Table {
         Ok((table, facts.get("blocks")?))
     }
 
+    /// Counts and hashes the rows in `blocks`. An OID alias is hashed as a number, so that a rename does not affect it.
     pub(super) async fn digest(&self, reader: &Reader, blocks: Blocks) -> Result<Digest, CompareError> {
         let oid = self.relation.oid;
         let condition = match reader.version() >= TID_RANGE_VERSION {
@@ -249,8 +255,10 @@ impl Table {
 
     /// Returns whether this server may now print the table's values differently than at the time of the snapshot.
     pub(super) async fn names_changed(&self, reader: &Reader) -> Result<bool, CompareError> {
-        let others = NAME_CATALOGS.into_iter().filter(|_| self.prints_names);
-        let catalogs: Vec<String> = ["pg_enum"].into_iter().chain(others).map(str::to_owned).collect();
+        let mut catalogs = vec!["pg_enum".to_owned()];
+        if self.prints_names {
+            catalogs.extend(NAME_CATALOGS.map(str::to_owned));
+        }
         any_changed(reader, &catalogs).await
     }
 }

@@ -1,4 +1,7 @@
-//! The steps by which a drill compares its restored backup with the primary. See [`crate::compare`].
+//! The steps by which a restore drill (a test restore) compares its backup with the primary. See [`crate::compare`].
+//!
+//! `read_primary` first takes digests of the primary's tables at one WAL position, and waits until that position is
+//! archived. `recover` then lets the restored server pause there, repeats the readings on it, and lets its recovery end.
 
 use super::error::DrillError;
 use super::temp_server::{PORT, TempServer};
@@ -56,9 +59,10 @@ pub(super) async fn read_primary(
         }
         let inventory = inventory(setup.repository, setup.incarnation).await?;
         let planned = |target| plan(&all_backups, &inventory, &target, Some(&setup.backup.id), None);
-        let latest = planned(RecoveryTarget::Latest)?;
-        let needed = inventory.segment_number(Lsn(end.0.saturating_sub(1)));
-        if latest.reach_at.0 == timeline && latest.reach_at.1 >= needed {
+        // The archive must reach the segment that contains the last byte before `end`.
+        let (archived_timeline, last_archived_segment) = planned(RecoveryTarget::Latest)?.reach_at;
+        let needed_segment = inventory.segment_number(Lsn(end.0.saturating_sub(1)));
+        if archived_timeline == timeline && last_archived_segment >= needed_segment {
             let plan = planned(RecoveryTarget::Lsn(lsn))?;
             return Ok(Reference {
                 readings,
@@ -74,6 +78,14 @@ pub(super) async fn read_primary(
     }
 }
 
+/// Whether a drill can compare its data with the primary's.
+pub(super) enum PrimaryData {
+    /// The drill was not asked to compare.
+    NotRequested,
+    Unavailable(CompareError),
+    Read(Box<Reference>),
+}
+
 /// A server whose recovery has ended.
 pub(super) struct Recovered {
     pub server: TempServerClient,
@@ -82,22 +94,22 @@ pub(super) struct Recovered {
     pub comparison_time: Duration,
 }
 
-/// Waits for the end of recovery. `reference` is the result of [`read_primary`], if the drill is to compare the data.
+/// Waits for the end of recovery. Compares the data on the way if `primary` was read, and adds the results to `start`.
 pub(super) async fn recover(
     temp_server: &mut TempServer,
     archive: &Archive,
-    reference: Option<Result<Reference, CompareError>>,
+    primary: PrimaryData,
     start: Findings,
     on_phase: impl Fn(DrillPhase),
 ) -> Result<Recovered, DrillError> {
-    let findings = match reference {
-        None => None,
-        Some(Err(why)) => Some(start.failed(&why)),
-        Some(Ok(reference)) => {
+    let findings = match primary {
+        PrimaryData::NotRequested => None,
+        PrimaryData::Unavailable(why) => Some(start.failed(&why)),
+        PrimaryData::Read(reference) => {
             let paused = wait_for_pause(temp_server, archive.source.as_ref(), reference.lsn).await?;
             if let Some(paused) = paused {
                 on_phase(DrillPhase::Comparing);
-                return compare_and_resume(temp_server, archive, &paused, reference, start).await;
+                return compare_and_resume(temp_server, archive, &paused, *reference, start).await;
             }
             Some(start.failed(&CompareError::NotReplayed(reference.lsn)))
         }

@@ -4,7 +4,7 @@
 //! A drill can also compare the restored data with the primary's. It then reads the primary's tables first (the
 //! `reference`), and its recovery pauses at the position of that reading.
 
-use super::comparison::{read_primary, recover};
+use super::comparison::{PrimaryData, read_primary, recover};
 use super::drill_target::{DrillTarget, choose, resolve};
 use super::error::DrillError;
 use super::temp_server::{TempServer, pause_settings, promote_settings};
@@ -73,16 +73,20 @@ pub(super) async fn execute(
     let subject = comparison_subject(backup, &backup_chain);
     let state = consensus.state();
     let start = Findings::continuing(&state, &subject);
-    let mut reference = None;
+    let mut primary = PrimaryData::NotRequested;
     if scope.compares {
         on_phase(DrillPhase::Comparing);
-        reference = Some(read_primary(archive, &state, &setup, start.from).await);
+        primary = match read_primary(archive, &state, &setup, start.from).await {
+            Ok(reference) => PrimaryData::Read(Box::new(reference)),
+            Err(why) => PrimaryData::Unavailable(why),
+        };
     }
-    let settings = if let Some(Ok(reference)) = &reference {
+    let settings = if let PrimaryData::Read(reference) = &primary {
         setup.plan = &reference.plan;
         setup.inventory = &reference.inventory;
         required_lsn = reference.lsn;
         result.set_plan(setup.plan, required_lsn);
+        // The files are restored already, but the new target can need more WAL.
         check_free_space(&setup, 0)?;
         pause_settings()
     } else {
@@ -97,7 +101,8 @@ pub(super) async fn execute(
     // Give the recovering server access to the WAL that it needs.
     setup.hand_over().await?;
     temp_server.start(archive.source.as_ref())?;
-    let recovered = recover(&mut temp_server, archive, reference, start, &on_phase).await?;
+    let recovered = recover(&mut temp_server, archive, primary, start, &on_phase).await?;
+    // The time of the comparison does not count as recovery.
     result.recovery_ms = elapsed_ms(begun + recovered.comparison_time);
     if let Some(findings) = recovered.findings {
         publish_comparison(archive, consensus, findings, &subject, result).await?;
@@ -204,11 +209,7 @@ async fn choose_backup(
     let backup = all_backups.iter().find(|backup| backup.id == plan.backup);
     let backup = backup.cloned().ok_or(DrillError::BackupMissing)?;
     result.backup.clone_from(&backup.id);
-    let verdict = repository::unreliable(&all_backups, &backup.id);
-    // This drill replaces the result of the backup's last one.
-    let verdict =
-        verdict.filter(|it| it.cause != backup.id || it.objection != Objection::Marked(Mark::FailedDrill));
-    result.warnings.extend(verdict.map(|it| it.to_string()));
+    result.warnings.extend(known_risk(&all_backups, &backup.id));
     let plan = Box::pin(resolve(repository, incarnation, &all_backups, &archived, plan)).await?;
     Ok(Choice {
         backup,
@@ -217,6 +218,14 @@ async fn choose_backup(
         all_backups,
         archived,
     })
+}
+
+/// Describes why backup `id` is considered unreliable, if it is. The failure of its own last drill does not count,
+/// because this drill replaces that result.
+fn known_risk(all_backups: &[BackupMetadata], id: &str) -> Option<String> {
+    let risk = repository::unreliable(all_backups, id)?;
+    let is_own_failed_drill = risk.cause == id && risk.objection == Objection::Marked(Mark::FailedDrill);
+    (!is_own_failed_drill).then(|| risk.to_string())
 }
 
 /// Restores the backup's files into `data`, and verifies them.

@@ -61,13 +61,7 @@ impl Archive {
             }
         }
         keep_latest_history(&mut plans);
-        let chosen = match stage {
-            Stage::Serving => self.first_replayable(plans, &mut errors).await,
-            Stage::Stopped => {
-                plans.sort_by_key(|plan| self.replay_check.has_failed(&plan.replay));
-                plans.into_iter().next()
-            }
-        };
+        let chosen = self.choose_plan(plans, stage, &mut errors).await;
         let Some(mut found) = chosen else {
             return Err(errors.pop().unwrap_or(RestoreError::NoRepository));
         };
@@ -84,6 +78,23 @@ impl Archive {
             planned: found.planned,
             target: found.target,
         })
+    }
+
+    /// Chooses among `plans`, which are in order of preference. The WAL is checked only while the cluster still serves
+    /// clients. Afterward, the plans that have failed that check come last.
+    async fn choose_plan(
+        &self,
+        mut plans: Vec<RepositoryPlan>,
+        stage: Stage,
+        errors: &mut Vec<RestoreError>,
+    ) -> Option<RepositoryPlan> {
+        match stage {
+            Stage::Serving => self.first_replayable(plans, errors).await,
+            Stage::Stopped => {
+                plans.sort_by_key(|plan| self.replay_check.has_failed(&plan.replay));
+                plans.into_iter().next()
+            }
+        }
     }
 
     /// Returns the first plan whose WAL is intact, and adds the errors of those before it to `errors`.
@@ -247,7 +258,8 @@ struct Candidates<'a> {
 }
 
 impl Candidates<'_> {
-    /// Chooses the backup and the timeline for `point`, with the other options of `target`.
+    /// Chooses the backup and the timeline for `point`, with the other options of `target`. Searches the archive first,
+    /// and the node's unarchived WAL only if that can change the result.
     async fn choose(&self, point: &RecoveryTarget, target: &RestoreTarget) -> Result<RestorePlan, PlanError> {
         let Candidates {
             repository,
@@ -274,6 +286,7 @@ impl Candidates<'_> {
         let from_node =
             plan_with_unarchived_wal(repository, incarnation, backups, archived, &request, wal_dir).await;
         match (from_archive, from_node) {
+            // The archive suffices. The node only adds whether the name of the restore point was used again later.
             (Ok(archived), Some(recent)) if archived.stop == recent.stop => Ok(RestorePlan {
                 later_use: recent.later_use,
                 ..archived
@@ -303,6 +316,13 @@ impl Candidates<'_> {
         lines
     }
 
+    /// Returns whether a plan with the options of `pinned` is possible, and ends at the same record as `stop`.
+    async fn still_stops_at(&self, stop: StopPoint, point: &RecoveryTarget, pinned: &RestoreTarget) -> bool {
+        let replanned = Box::pin(self.choose(point, pinned)).await;
+        let new_stop = replanned.ok().and_then(|plan| plan.stop);
+        new_stop.is_some_and(|new_stop| new_stop.last_record == stop.last_record)
+    }
+
     /// Stores the choices of `planned` in `target`, so that planning it again has the same result.
     async fn pin_choices(
         &self,
@@ -324,15 +344,12 @@ impl Candidates<'_> {
         if let Some(TimelineNote::Abandoned { timeline }) = planned.timeline_note {
             pinned.timeline = Some(timeline);
         }
-        // With its backup named, a restore point that was used twice can mean the other use.
+        // With its backup named, a restore point that was used twice can mean the other use. Name its LSN in that case.
         if let Some(stop) = planned.stop
             && pinned.backup != target.backup
+            && !self.still_stops_at(stop, point, &pinned).await
         {
-            let again = Box::pin(self.choose(point, &pinned)).await;
-            let stop_again = again.ok().and_then(|it| it.stop);
-            if stop_again.is_none_or(|it| it.last_record != stop.last_record) {
-                return position_of(planned, stop);
-            }
+            return exact_lsn_target(planned, stop);
         }
         pinned
     }
@@ -351,7 +368,7 @@ fn check_version(backup: &BackupMetadata, expected: Option<u32>) -> Result<(), R
 }
 
 /// Returns a target that can mean nothing but `stop`.
-fn position_of(planned: &RestorePlan, stop: StopPoint) -> RestoreTarget {
+fn exact_lsn_target(planned: &RestorePlan, stop: StopPoint) -> RestoreTarget {
     RestoreTarget {
         point: RestorePoint::Lsn(stop.next_record.unwrap_or(stop.last_record)),
         exclusive: stop.next_record.is_some(),
@@ -376,7 +393,7 @@ fn convert_exact_time(requested: &Requested, planned: &RestorePlan) -> Option<Co
     if requested.microseconds == 0 {
         return None;
     }
-    let target = position_of(planned, planned.stop?);
+    let target = exact_lsn_target(planned, planned.stop?);
     // An exclusive target omits a commit at exactly that time, so it is one microsecond earlier.
     let last_included_us = us - i64::from(requested.target.exclusive);
     let explanation = format!(

@@ -4,6 +4,10 @@
 //!
 //! Invariant: only WAL of one timeline history that contains the survivor's end of WAL is copied, in order and in whole
 //! files. An interrupted copy therefore leaves a valid data directory.
+//!
+//! `local_end` is where the survivor's own WAL ends, with its timeline history. An `Inventory` lists the archived WAL of
+//! an *incarnation*, the part of a repository that belongs to one cluster name and system identifier. A *mark* in a
+//! history file distinguishes a promotion by pgctl from a manual one.
 
 use crate::Archive;
 use crate::disk_space::free_bytes;
@@ -231,16 +235,23 @@ fn without_manual_promotions(mut inventory: Inventory, state: &ClusterState) -> 
 /// Returns the end of the last archived segment in the newest timeline's history.
 fn archive_end(inventory: &Inventory) -> Option<Position> {
     let newest = inventory.newest_timeline()?;
-    inventory.segments.iter().rev().find_map(|(&timeline, numbers)| {
+    for (&timeline, numbers) in inventory.segments.iter().rev() {
+        // The fork is where the newest history leaves `timeline`. Without a history file, no fork is known.
         let fork = match inventory.histories.get(&newest) {
-            Some(history) => history.end_of(timeline)?,
-            None => Lsn(u64::MAX),
+            Some(history) => history.end_of(timeline),
+            None => Some(Lsn(u64::MAX)),
         };
-        let number = numbers
-            .range(0..=inventory.segment_number(fork).checked_sub(1)?)
-            .next_back()?;
-        Some(ArchivedSegment { timeline, number }.end(inventory.segment_bytes))
-    })
+        // Skip a timeline that is not in that history.
+        let Some(fork) = fork else { continue };
+        // Only the segments that end before the fork count.
+        let Some(last_before_fork) = inventory.segment_number(fork).checked_sub(1) else {
+            continue;
+        };
+        if let Some(number) = numbers.range(0..=last_before_fork).next_back() {
+            return Some(ArchivedSegment { timeline, number }.end(inventory.segment_bytes));
+        }
+    }
+    None
 }
 
 /// Lists the segments that lead from `local_end` toward the newest timeline, up to the first gap.
@@ -251,19 +262,22 @@ fn continuation(inventory: &Inventory, local_end: &WalEnd) -> Vec<ArchivedSegmen
         .histories
         .get(&from)
         .is_none_or(|it| *it == local_end.history);
-    let newest = inventory.newest_timeline().filter(|_| is_same_timeline);
+    if !is_same_timeline {
+        return Vec::new();
+    }
+    let newest = inventory.newest_timeline();
     let ranges = newest.and_then(|to| inventory.recovery_ranges(from, local_end.lsn, to));
-    ranges
-        .into_iter()
-        .flatten()
-        .flat_map(|range| {
-            (range.first..=range.last).map(move |number| ArchivedSegment {
-                timeline: range.timeline,
-                number,
-            })
-        })
-        .take_while(|segment| inventory.has(segment.timeline, segment.number))
-        .collect()
+    let mut segments = Vec::new();
+    for range in ranges.into_iter().flatten() {
+        let timeline = range.timeline;
+        for number in range.first..=range.last {
+            if !inventory.has(timeline, number) {
+                return segments;
+            }
+            segments.push(ArchivedSegment { timeline, number });
+        }
+    }
+    segments
 }
 
 #[cfg(test)]

@@ -10,8 +10,9 @@ use crate::Archive;
 use crate::repositories::{OpenRepository, RepositorySet};
 use crate::restore::error::RestoreError;
 use agent_core::cluster::{Command, RestoreCommand, RestorePhase};
+use agent_core::ids::RequestId;
 use agent_ports::wall_time::stamp;
-use agent_ports::{ActiveRecoveryPlan, Consensus};
+use agent_ports::{ActiveRecoveryPlan, Consensus, ProposeError};
 use parking_lot::Mutex;
 use repository::{Error, IncarnationKey, RecoveryFile, RecoveryReader, Segment, WalFileContent, WalName};
 use std::path::PathBuf;
@@ -50,19 +51,22 @@ struct ActiveRecovery {
 /// The restored server's progress, inferred from its requests.
 #[derive(Debug, Default)]
 struct ReplayProgress {
-    /// The segment served last, and how many times in a row.
-    last: Option<(Segment, u32)>,
+    /// The segment served last.
+    last: Option<Segment>,
+    /// How many times in a row it was served.
+    times_served: u32,
     /// Whether the segment after that one does not exist.
     ended: bool,
 }
 
 impl ReplayProgress {
     fn record_served(&mut self, segment: Segment) {
-        let same_segment = self.last.filter(|(last, _)| *last == segment);
-        self.last = Some((
-            segment,
-            same_segment.map_or(1, |(_, times)| times.saturating_add(1)),
-        ));
+        if self.last == Some(segment) {
+            self.times_served = self.times_served.saturating_add(1);
+        } else {
+            self.last = Some(segment);
+            self.times_served = 1;
+        }
         self.ended = false;
     }
 
@@ -70,8 +74,8 @@ impl ReplayProgress {
     /// reached the end if the next segment does not exist, or if it keeps requesting the same segment, as a standby
     /// does.
     fn last_segment(&self) -> Option<Segment> {
-        let (last, times) = self.last?;
-        (self.ended || times >= REPEATS_AT_END).then_some(last)
+        let is_at_end = self.ended || self.times_served >= REPEATS_AT_END;
+        if is_at_end { self.last } else { None }
     }
 }
 
@@ -169,28 +173,39 @@ pub(crate) async fn report_unreached_target(archive: Weak<Archive>, consensus: A
         if confirmations < END_CONFIRMATIONS || reported == this_round {
             continue;
         }
-        let why = format!(
-            "{}: recovery target was not reached after replaying all available WAL (last segment: {last}); \
-             choose another target with \"pgctl restore --step\", or run \"pgctl restore --abort\"",
-            archive.config.node
-        );
-        let action = RestoreCommand::AttemptFailed {
-            id: running.id.clone(),
-            round: running.round,
-            why,
-        };
-        let command = Command::Restore {
-            request: None,
-            action: Box::new(action),
-            at: stamp(),
-        };
-        match consensus.propose(command, PROPOSAL_TIMEOUT).await {
-            Ok(_) => reported = this_round,
+        match propose_failure(&archive, consensus.as_ref(), &running.id, running.round, last).await {
+            Ok(()) => reported = this_round,
             Err(error) => {
                 tracing::warn!(%error, "could not report the restore error to the cluster; retrying")
             }
         }
     }
+}
+
+/// Records in the cluster state that `round` of the restore `id` has run out of WAL after the segment `last`.
+async fn propose_failure(
+    archive: &Archive,
+    consensus: &dyn Consensus,
+    id: &RequestId,
+    round: u32,
+    last: Segment,
+) -> Result<(), ProposeError> {
+    let why = format!(
+        "{}: recovery target was not reached after replaying all available WAL (last segment: {last}); \
+         choose another target with \"pgctl restore --step\", or run \"pgctl restore --abort\"",
+        archive.config.node
+    );
+    let action = RestoreCommand::AttemptFailed {
+        id: id.clone(),
+        round,
+        why,
+    };
+    let command = Command::Restore {
+        request: None,
+        action: Box::new(action),
+        at: stamp(),
+    };
+    consensus.propose(command, PROPOSAL_TIMEOUT).await.map(drop)
 }
 
 /// Fetches and validates a file according to the plan.

@@ -1,4 +1,4 @@
-//! Supports the operator's own archive command, which `pgctl-wal` runs in addition to a push.
+//! Supports the operator's own archive command, which `pgctl-wal` runs besides archiving to the repositories.
 //!
 //! Every node archives to the repositories. Other tools expect each file once, as with `archive_mode = on`, so only
 //! the node that wrote a file runs the command.
@@ -42,8 +42,10 @@ impl Sent {
     }
 
     fn add(&mut self, name: WalName) {
+        if self.contains(name) {
+            return;
+        }
         match name {
-            _ if self.contains(name) => {}
             WalName::Segment(_) => self.last_segment = name.to_string(),
             _ => {
                 self.others.insert(0, name.to_string());
@@ -64,9 +66,11 @@ impl Pusher {
         )
     }
 
-    /// Returns whether the command must run for the file `name`, or `None` while that is unknown.
+    /// Returns whether the command must run for the file `name`: this node has written it, and has not sent it yet.
+    /// Returns `None` while that is unknown, so that the server asks again.
     pub(crate) fn is_own_file(&self, name: WalName) -> Option<bool> {
         let (view, data_dir) = ((self.view)(), &self.config.data_dir);
+        // Wait until the agent has loaded the cluster state, and the timeline is known to stem from a promotion by pgctl.
         if view.cluster_id.is_empty() || origin(data_dir, name, &view) != Origin::Cluster {
             return None;
         }
@@ -76,7 +80,7 @@ impl Pusher {
         match name {
             WalName::Segment(segment) => self.is_own_segment(segment, &view),
             WalName::Label(segment, _) => was_primary_of(segment.timeline, &view),
-            // The current primary sends these.
+            // The current primary (the lease holder) sends these.
             WalName::Partial(_) | WalName::History(_) => Some(view.is_holder),
         }
     }
@@ -101,6 +105,7 @@ impl Pusher {
     /// them from here.
     pub(crate) fn record_command_result(self: &Arc<Self>, error: Option<String>) {
         if error.is_some() {
+            // Archive the waiting files in the background, without excluding any repository.
             self.drain(None);
         }
         self.counters.lock().command_error = error;
@@ -112,6 +117,7 @@ fn was_primary_of(timeline: TimelineId, view: &ArchiveView) -> Option<bool> {
     if timeline > view.timeline {
         return None;
     }
+    // These are the timelines that the cluster has reserved, oldest first, each with whether this node was its primary.
     let owners = &view.timeline_owners;
     let owner = owners.iter().rfind(|(reserved, _)| *reserved <= timeline);
     // The first primary is also responsible for the WAL from before the cluster existed.
