@@ -3,6 +3,9 @@
 //! The check is conservative and rejects everything that it cannot prove safe, because a batch that reads the output of
 //! an earlier batch would write wrong values. Each batch also has its own snapshot, so the new values may depend on
 //! nothing but the row itself. `changed` holds the relations that the update or other sessions may change.
+//!
+//! The `Catalog` models the schema. A function's `Body` is only the set of words in its definition. The `combined_expr`
+//! of an update is its SET and WHERE clauses as one expression.
 
 use crate::catalog::functions::{FunctionKind, function_kind};
 use crate::catalog::{Catalog, Function, UnsafeTrigger};
@@ -77,7 +80,7 @@ pub enum Unbatchable {
     #[error("{0} may return a different time in each batch")]
     RelativeTime(&'static str),
     #[error("{function}() uses {word}, which may differ between batches")]
-    Unsteady { function: String, word: String },
+    BatchDependent { function: String, word: String },
     #[error("a row security policy would be evaluated again for each batch")]
     Policy,
     #[error("a subquery would be evaluated again for each batch")]
@@ -108,15 +111,12 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
     if catalog.search_path.has_other_role() {
         return Err(Unbatchable::OtherRole);
     }
-    // No function may read a relation.
+    // Other sessions may change any relation between two batches, so no function may read one.
     let mut changed = catalog.changed_by_update(table)?;
     changed.extend(catalog.tables.keys().map(|table| table.name.to_lowercase()));
     check_calls(&parts.combined_expr.calls, &changed, catalog)?;
-    check_calls(
-        &attribute_calls(&parts.combined_expr, table, catalog),
-        &changed,
-        catalog,
-    )?;
+    let calls_without_parentheses = attribute_calls(&parts.combined_expr, table, catalog);
+    check_calls(&calls_without_parentheses, &changed, catalog)?;
     if catalog.table(table).is_some_and(|it| it.forces_row_security) {
         return Err(Unbatchable::Policy);
     }
@@ -198,9 +198,12 @@ fn is_safe_builtin(call: &str) -> bool {
         .iter()
         .any(|prefix| name.starts_with(prefix))
         && name != "pg_sleep";
+    // Functions such as `query_to_xml` run their own query.
+    let exports_tables = name.contains("_to_xml");
     match function_kind(call) {
         Some(FunctionKind::Keyword) => true,
-        Some(_) => !UNSAFE_BUILTINS.contains(&name) && !reads_state && !name.contains("_to_xml"),
+        Some(_) => !UNSAFE_BUILTINS.contains(&name) && !reads_state && !exports_tables,
+        // The function is not built in.
         None => SAFE_EXTENSION_FUNCTIONS.contains(&name) || name.starts_with("st_"),
     }
 }
@@ -217,8 +220,12 @@ fn check_body<'a>(
     if !visited.insert(function) {
         return Ok(());
     }
-    if let Some(word) = body.words.iter().find(|word| is_unsteady(word, body, catalog)) {
-        return Err(Unbatchable::Unsteady {
+    if let Some(word) = body
+        .words
+        .iter()
+        .find(|word| is_batch_dependent(word, body, catalog))
+    {
+        return Err(Unbatchable::BatchDependent {
             function: function.to_owned(),
             word: word.clone(),
         });
@@ -230,16 +237,18 @@ fn check_body<'a>(
 }
 
 /// Returns whether a word of `body` may stand for a value that differs between batches.
-fn is_unsteady(word: &str, body: &Body, catalog: &Catalog) -> bool {
-    const UNSTEADY: &str = "now today tomorrow yesterday transaction_timestamp statement_timestamp current_timestamp \
-                            localtimestamp current_date current_time localtime current_setting show";
-    const PLPGSQL: [&str; 7] = ["assert", "elseif", "elsif", "if", "loop", "return", "while"];
+fn is_batch_dependent(word: &str, body: &Body, catalog: &Catalog) -> bool {
+    const TIME_AND_SETTING_WORDS: &str = "now today tomorrow yesterday transaction_timestamp statement_timestamp \
+        current_timestamp localtimestamp current_date current_time localtime current_setting show";
+    const PLPGSQL_KEYWORDS: [&str; 7] = ["assert", "elseif", "elsif", "if", "loop", "return", "while"];
+    // A keyword before a parenthesis, as in `IF (...)`, only looks like a call.
     let is_unknown_call = body.calls.contains(word)
         && !catalog.functions.contains_key(word)
-        && !PLPGSQL.contains(&word)
+        && !PLPGSQL_KEYWORDS.contains(&word)
         && !is_safe_builtin(word);
-    let is_catalog = word.starts_with("pg_") && !["pg_catalog", "pg_sleep", "pg_temp"].contains(&word);
-    is_unknown_call || is_catalog || UNSTEADY.split(' ').any(|it| it == word)
+    let is_system_object = word.starts_with("pg_") && !["pg_catalog", "pg_sleep", "pg_temp"].contains(&word);
+    let reads_time_or_setting = TIME_AND_SETTING_WORDS.split(' ').any(|it| it == word);
+    is_unknown_call || is_system_object || reads_time_or_setting
 }
 
 /// Rejects assignments that read an assigned column, such as `balance = balance * 100`. A transfer between an updated
@@ -247,6 +256,7 @@ fn is_unsteady(word: &str, body: &Body, catalog: &Catalog) -> bool {
 /// but on a unique column their success depends on the order of the rows.
 fn check_conversions(parts: &UpdateParts, table: &Name, catalog: &Catalog) -> Result<(), Unbatchable> {
     for assignment in &parts.assignments {
+        // The first name in an assignment is the column on its left side.
         let Some((target, operands)) = assignment.names.split_first() else {
             continue;
         };
@@ -255,17 +265,24 @@ fn check_conversions(parts: &UpdateParts, table: &Name, catalog: &Catalog) -> Re
             continue;
         };
         let reads_only_target = column == target && assigned_operands.next().is_none();
-        let is_unique = catalog
-            .indexes_of(table)
-            .any(|(_, index)| index.unique && index.keys.contains(&Some(column.clone())));
-        let is_safe = with_tokens("UPDATE t SET ", &assignment.sql, |tokens| {
-            normalizes(tokens) || (adds_constant(tokens) && !is_unique)
-        });
-        if !reads_only_target || is_safe != Some(true) {
+        if !(reads_only_target && is_harmless_conversion(assignment, column, table, catalog)) {
             return Err(Unbatchable::Conversion(column.clone()));
         }
     }
     Ok(())
+}
+
+/// Returns whether `assignment` normalizes `column`, or adds a constant to it while it has no unique index.
+fn is_harmless_conversion(assignment: &Expr, column: &str, table: &Name, catalog: &Catalog) -> bool {
+    let key = Some(column.to_owned());
+    let is_unique = catalog
+        .indexes_of(table)
+        .any(|(_, index)| index.unique && index.keys.contains(&key));
+    // The prefix makes the assignment a complete statement. One that cannot be parsed is not harmless.
+    with_tokens("UPDATE t SET ", &assignment.sql, |tokens| {
+        normalizes(tokens) || (adds_constant(tokens) && !is_unique)
+    })
+    .unwrap_or(false)
 }
 
 /// Recognizes an assignment such as `a = a + 1`.

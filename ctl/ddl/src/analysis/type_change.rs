@@ -7,6 +7,9 @@
 //!   and then swapped in.
 //! * It rebuilds indexes or checks constraints again. The safe form drops them first, and recreates them afterward
 //!   without blocking.
+//!
+//! `self.catalog` models the schema. `danger` and `add_relation_finding` report a finding, whose last argument is the
+//! suggested SQL. `Effect::brief` means that the subcommand takes its lock, but neither scans nor rewrites the table.
 
 use super::alter::Effect;
 use super::lock::LockMode::AccessExclusive;
@@ -167,15 +170,8 @@ impl Analyzer<'_> {
         new_type: &TypeName,
         using: Option<&Expr>,
     ) -> TypeChangeCost {
-        let casts = match using {
-            Some(expr) => expr
-                .column_casts
-                .as_deref()
-                .filter(|_| expr.names.first().is_some_and(|it| it == column)),
-            None => Some(&[][..]),
-        };
         // A USING clause that does more than cast the column itself always forces a rewrite.
-        let Some(casts) = casts else {
+        let Some(casts) = casts_of_column(using, column) else {
             return TypeChangeCost::Rewrite;
         };
         // A cast to another type on the way can truncate or convert each value.
@@ -223,13 +219,12 @@ impl Analyzer<'_> {
             let is_key_column = index.keys.iter().flatten().any(|key| key == column);
             let is_in_expression = index.expressions.iter().any(|expr| expr.mentions(column));
             // PostgreSQL rebuilds a partial or expression index that uses the column in any way.
-            let is_in_partial_or_expression_index =
-                index.predicate.as_ref().is_some_and(|expr| expr.mentions(column))
-                    || is_key_column && (index.predicate.is_some() || !index.expressions.is_empty());
+            let is_in_predicate = index.predicate.as_ref().is_some_and(|expr| expr.mentions(column));
+            let is_partial_or_expression_index = index.predicate.is_some() || !index.expressions.is_empty();
             // The rule depends on the reason for the rebuild. An index without such a reason is kept.
             let rule = if is_in_expression {
                 "H26"
-            } else if is_in_partial_or_expression_index {
+            } else if is_in_predicate || (is_key_column && is_partial_or_expression_index) {
                 "H27"
             } else if is_key_column && operators == Operators::Different {
                 "H24"
@@ -364,6 +359,15 @@ impl Analyzer<'_> {
                 rebuilds.safe_form.after.extend(safe_form.after);
             }
         }
+    }
+}
+
+/// Returns the types to which a USING clause casts `column`, in order, or `None` if it does anything else.
+fn casts_of_column<'e>(using: Option<&'e Expr>, column: &str) -> Option<&'e [TypeName]> {
+    match using {
+        None => Some(&[]),
+        Some(expr) if expr.names.first().is_some_and(|name| name == column) => expr.column_casts.as_deref(),
+        Some(_) => None,
     }
 }
 

@@ -11,6 +11,9 @@
 //! * Give each index and constraint of a changed column a `twin`, its counterpart on the shadow column.
 //! * Create the views, and the "first" trigger, which copies the new application's writes to the old columns with the
 //!   `down` conversion.
+//!
+//! An `Expansion` is the plan for all tables. A table is `without_view` if the new application uses it directly.
+//! `transaction` builds a step from its SQL, the locks that it takes, and its undo statements.
 
 mod constraints;
 mod indexes;
@@ -34,17 +37,21 @@ use indexes::{check_indexes_valid, create_parent_indexes};
 /// # Errors
 /// Fails if the expansion cannot be serialized.
 pub fn steps(expansion: &Expansion) -> Result<Vec<Step>, serde_json::Error> {
-    // Prepare the shadow columns of every table before any table is opened to the new version.
     let mut steps = vec![register_version_step(expansion)?];
+    // A table's position in the expansion is part of the names of its trigger functions.
     let tables = || expansion.tables.iter().enumerate();
-    let changing = || tables().filter(|(_, table)| table.has_shadows());
-    for (table_index, table) in changing() {
+    let changing_tables = || tables().filter(|(_, table)| table.has_shadows());
+
+    // Prepare the shadow columns of every table before any table is opened to the new version.
+    for (table_index, table) in changing_tables() {
         steps.push(add_shadow_columns(expansion, table, table_index));
+        // With `rewrite`, the previous step has already filled the columns.
         if !table.rewrite {
             steps.push(backfill_step(expansion, table));
         }
     }
-    for (table_index, table) in changing() {
+    for (table_index, table) in changing_tables() {
+        // A second unique index would make concurrent upserts fail, so the trigger that prevents this comes first.
         steps.extend(key_locks::step(expansion, table, table_index));
         steps.extend(indexes::build_steps(table));
         steps.push(analyze_step(table));
@@ -54,17 +61,20 @@ pub fn steps(expansion: &Expansion) -> Result<Vec<Step>, serde_json::Error> {
     for table in &expansion.tables {
         steps.extend(constraints::addition_steps(expansion, table));
     }
+
     for (table_index, table) in tables().filter(|(_, table)| !table.without_view) {
         steps.push(open_table_step(expansion, table, table_index));
     }
-    let mut open: Vec<String> = expansion.tables.iter().filter_map(check_indexes_valid).collect();
-    open.push(expansion.set_state("open"));
-    steps.push(transaction(
-        open,
-        Vec::new(),
-        vec![expansion.set_state("expanding")],
-    ));
+    steps.push(mark_open_step(expansion));
     Ok(steps)
+}
+
+/// Builds the last step, which checks the new partitioned indexes again and records that the version is open.
+fn mark_open_step(expansion: &Expansion) -> Step {
+    let mut sql: Vec<String> = expansion.tables.iter().filter_map(check_indexes_valid).collect();
+    sql.push(expansion.set_state("open"));
+    let undo = vec![expansion.set_state("expanding")];
+    transaction(sql, Vec::new(), undo)
 }
 
 /// Creates the version's schema and records the version in `pgctl.versions`.
@@ -81,7 +91,9 @@ fn register_version_step(expansion: &Expansion) -> Result<Step, serde_json::Erro
         ));
     }
     sql.push(functions::create_usage_recorder(expansion));
+    // Later steps call these helper functions.
     sql.extend(helpers::create(expansion));
+    // Try the indexes and CHECK constraints on an empty copy of each table, to fail before any table has changed.
     let changing = expansion.tables.iter().filter(|table| table.has_shadows());
     sql.extend(changing.filter_map(|table| trial::try_replacements(expansion, table)));
     sql.push(format!(
@@ -182,6 +194,7 @@ fn explain_conversions(table: &Table) -> Vec<String> {
     sql
 }
 
+/// Fills the shadow columns of a small table without a primary key, by a type change that rewrites the table.
 fn fill_by_rewrite(table: &Table) -> Vec<String> {
     let name = table.sql();
     let mut sql = Vec::new();
@@ -260,11 +273,13 @@ fn backfill_step(expansion: &Expansion, table: &Table) -> Step {
         .map(|(_, shadow)| format!("{} IS NULL", quote(&shadow.name)))
         .collect();
     let set = set.join(", ");
+    // `fires_nothing` is a condition that fails the batch if it would fire one of the user's triggers.
     let mut filter = format!(
         "({}) AND {}",
         null_tests.join(" OR "),
         helpers::fires_nothing(expansion, table)
     );
+    // With a `watched_key`, the trigger skips updates of unrelated columns, so the backfill must identify itself.
     if !table.watched_key.is_empty() {
         filter = format!("{filter} AND {}", functions::mark_backfill());
     }

@@ -21,28 +21,22 @@ fn trigger_name(expansion: &Expansion) -> String {
     quote(&format!("~pgctl_{}_keys", expansion.version))
 }
 
-/// Builds the step that installs or replaces the trigger, if the table has a unique index to replace.
+/// Builds the step that installs or replaces the trigger, if the table has a unique index to replace. `table_index` is
+/// the table's position in `expansion.tables`, and makes the generated names unique.
 pub fn step(expansion: &Expansion, table: &Table, table_index: usize) -> Option<Step> {
-    let (name, trigger) = (table.sql(), trigger_name(expansion));
-    let mut sql = vec![drop_trigger(expansion, table)];
-    let (mut body, mut columns) = (Vec::new(), BTreeSet::new());
-    for (position, index) in table.indexes.iter().filter(|index| index.unique).enumerate() {
-        let keys = format!("{}.pgctl_keys_{table_index}_{position}", expansion.schema());
-        sql.extend([
-            format!("DROP TABLE IF EXISTS {keys}"),
-            format!(
-                "CREATE UNLOGGED TABLE {keys} WITH (vacuum_truncate = off) AS SELECT {} FROM {name} WITH NO DATA",
-                column_list(index, "")
-            ),
-            format!("CREATE UNIQUE INDEX ON {keys} {}", index.source.definition),
-        ]);
-        body.push(lock_key(table, index, &keys));
-        columns.extend(index.source.column_names.iter().map(|name| quote(name)));
-    }
-    if body.is_empty() {
+    let unique_indexes: Vec<&Index> = table.indexes.iter().filter(|index| index.unique).collect();
+    if unique_indexes.is_empty() {
         return None;
     }
-    columns.extend(table.shadows().map(|(_, shadow)| quote(&shadow.name)));
+    let (name, trigger) = (table.sql(), trigger_name(expansion));
+    let mut sql = vec![drop_trigger(expansion, table)];
+    let mut body = Vec::new();
+    for (position, &index) in unique_indexes.iter().enumerate() {
+        let keys = format!("{}.pgctl_keys_{table_index}_{position}", expansion.schema());
+        sql.extend(create_key_table(table, index, &keys));
+        body.push(lock_key(table, index, &keys));
+    }
+
     let function = function_name(expansion, table_index, "keys");
     let declarations = "pgctl_row tid; pgctl_xmax xid;";
     sql.extend([
@@ -51,7 +45,7 @@ pub fn step(expansion: &Expansion, table: &Table, table_index: usize) -> Option<
         format!("ALTER FUNCTION {function}() SET enable_seqscan = off SET jit = off"),
         format!(
             "CREATE TRIGGER {trigger} BEFORE INSERT OR UPDATE OF {} ON {name} FOR EACH ROW EXECUTE FUNCTION {function}()",
-            Vec::from_iter(columns).join(", ")
+            trigger_columns(table, &unique_indexes)
         ),
         format!("ALTER TABLE {name} ENABLE ALWAYS TRIGGER {trigger}"),
     ]);
@@ -62,17 +56,44 @@ pub fn step(expansion: &Expansion, table: &Table, table_index: usize) -> Option<
     ))
 }
 
+/// Returns the statements that create the key table `keys`, with the columns and the definition of the original index
+/// (`index.source`).
+fn create_key_table(table: &Table, index: &Index, keys: &str) -> Vec<String> {
+    let (name, columns) = (table.sql(), column_list(index, ""));
+    vec![
+        format!("DROP TABLE IF EXISTS {keys}"),
+        format!(
+            "CREATE UNLOGGED TABLE {keys} WITH (vacuum_truncate = off) AS SELECT {columns} FROM {name} WITH NO DATA"
+        ),
+        format!("CREATE UNIQUE INDEX ON {keys} {}", index.source.definition),
+    ]
+}
+
+/// Lists the columns whose update can change a key: those of the indexes, and the added columns of the new type.
+fn trigger_columns(table: &Table, unique_indexes: &[&Index]) -> String {
+    let mut columns = BTreeSet::new();
+    for index in unique_indexes {
+        columns.extend(index.source.column_names.iter().map(|name| quote(name)));
+    }
+    columns.extend(table.shadows().map(|(_, shadow)| quote(&shadow.name)));
+    Vec::from_iter(columns).join(", ")
+}
+
 /// Returns PL/pgSQL that locks the key of `NEW` in the table `keys`.
 ///
 /// An existing key is not locked, because `DO NOTHING` holds no lock on it either. If its row may be about to be
 /// deleted, a row lock that is released immediately waits for the outcome. Only READ COMMITTED can look the key up: an
 /// older snapshot proves nothing, and SERIALIZABLE would take predicate locks.
 ///
+/// In the generated code, `pgctl_xmax` is NULL unless the lookup has found a row, and is not zero if another transaction
+/// may be deleting that row. `RAISE 'unlock'` rolls back the subtransaction, which releases the row lock.
+///
 /// The catalog checks keep writes working after a migration renames a column or drops the index.
 fn lock_key(table: &Table, index: &Index, keys: &str) -> String {
     let source = &index.source;
     let (new, old) = (column_list(index, "NEW."), column_list(index, "OLD."));
     let columns = column_list(index, "");
+    // Match the existing row that has the same key as `NEW`, by the index's own operators and predicate.
     let conditions: Vec<String> = source
         .keys
         .iter()

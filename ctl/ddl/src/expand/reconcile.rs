@@ -6,13 +6,17 @@
 //! those that still match, and builds the others.
 //!
 //! `recorded` is a table as the expansion stored it, and `current` is what the server reports about it now.
+//!
+//! A `Table` is the plan for one table, and a `Version` is the stored record of one expansion. A table is
+//! `without_view` if the new application uses it directly instead of through a view. The `up` expression of a shadow
+//! column converts an old value to the new type.
 
 use super::create_version::{Addition, table_index_step, validate_step};
-use super::facts::{ColumnFacts, Facts, State, TableFacts, Version};
+use super::facts::{ColumnFacts, ConstraintFacts, Facts, IndexFacts, State, TableFacts, Version};
 use super::partitions::{local_dependents, with_current_partitions};
 use super::replacements::{self, is_replacement};
 use super::validate::{identity_of, not_null_check_name};
-use super::{Expansion, Index, Shadow, Table, key_locks};
+use super::{Constraint, Expansion, Index, Shadow, Table, key_locks};
 use crate::plan::Step;
 
 /// Returns the tables that remain to be contracted, and the steps that build their missing replacements.
@@ -23,36 +27,52 @@ pub fn reconcile(
 ) -> Result<(Vec<Table>, Vec<Step>), Vec<String>> {
     let expansion = &version.expansion;
     let mut errors = Vec::new();
-    let mut tables = current_tables(version, facts, &mut errors);
+    let mut tables = uncontracted_tables(version, facts, &mut errors);
+    add_referencing_tables(&mut tables, facts);
+    // This sets the indexes and constraints of each table, with new names for all replacements.
     errors.extend(replacements::plan(&mut tables, facts, versions));
-    let (mut steps, mut constraint_steps) = (Vec::new(), Vec::new());
-    let unrecorded = Table::default();
+
+    let (mut index_steps, mut constraint_steps) = (Vec::new(), Vec::new());
     for table in &mut tables {
         let Some(current) = facts.of(table) else { continue };
-        let position = expansion.tables.iter().position(|it| it.sql() == table.sql());
-        let recorded = position.map_or(&unrecorded, |at| &expansion.tables[at]);
-        for at in reuse_indexes(table, recorded, current) {
-            let index = &table.indexes[at];
-            errors.extend(missing_index_errors(table, index, current));
-            // A second unique index needs the trigger that keeps upserts working.
-            if index.unique
-                && let Some(position) = position
-            {
-                steps.extend(key_locks::step(expansion, table, position));
-            }
-            steps.push(table_index_step(table, index));
+        // A table that the expansion did not know has no recorded replacements.
+        let recorded = expansion.tables.iter().find(|it| it.sql() == table.sql());
+
+        for missing in reuse_indexes(table, recorded, current) {
+            errors.extend(missing_index_errors(table, &missing, current));
+            index_steps.extend(missing_index_steps(expansion, table, &missing));
         }
-        constraint_steps.extend(reuse_constraints(expansion, table, recorded, current));
+        reuse_constraints(table, recorded, current);
+        constraint_steps.extend(missing_constraint_steps(expansion, table, current));
+
         errors.extend(partition_errors(table, current, facts));
+        // This comes last, because it finds the partitions' indexes by the final names of the replacements.
         *table = with_current_partitions(table, facts);
     }
     errors.extend(referenced_index_errors(&tables, facts));
-    steps.extend(constraint_steps);
-    if errors.is_empty() {
-        Ok((tables, steps))
-    } else {
-        Err(errors)
+    if !errors.is_empty() {
+        return Err(errors);
     }
+
+    // All indexes are built first, because a foreign key needs the unique index of the table that it references.
+    let mut steps = index_steps;
+    steps.extend(constraint_steps);
+    Ok((tables, steps))
+}
+
+/// Returns the steps that build the replacement of `index`.
+fn missing_index_steps(expansion: &Expansion, table: &Table, index: &Index) -> Vec<Step> {
+    let mut steps = Vec::new();
+    // A second unique index needs the trigger that keeps upserts working. The names of that trigger's objects contain
+    // the table's position in the expansion.
+    let table_position = expansion.tables.iter().position(|it| it.sql() == table.sql());
+    if index.unique
+        && let Some(table_position) = table_position
+    {
+        steps.extend(key_locks::step(expansion, table, table_position));
+    }
+    steps.push(table_index_step(table, index));
+    steps
 }
 
 /// Returns the reasons why the missing replacement of `index` cannot be built.
@@ -82,8 +102,8 @@ fn dependent_error(table: &TableFacts, object: &str) -> String {
     )
 }
 
-/// Returns the uncontracted tables with their current column properties, and the tables that now reference them.
-fn current_tables(version: &Version, facts: &Facts, errors: &mut Vec<String>) -> Vec<Table> {
+/// Returns the tables with shadow columns or a view that are not contracted yet, with their current column properties.
+fn uncontracted_tables(version: &Version, facts: &Facts, errors: &mut Vec<String>) -> Vec<Table> {
     let mut tables = Vec::new();
     for recorded in version
         .expansion
@@ -105,6 +125,12 @@ fn current_tables(version: &Version, facts: &Facts, errors: &mut Vec<String>) ->
         errors.extend(update_shadows(&mut table, current));
         tables.push(table);
     }
+    tables
+}
+
+/// Adds the remaining tables of `facts`, whose foreign keys may now reference a changing column. Partitions, which have
+/// a `root`, are left out.
+fn add_referencing_tables(tables: &mut Vec<Table>, facts: &Facts) {
     for other in facts.tables.iter().filter(|it| it.root.is_none()) {
         if !tables.iter().any(|it| it.sql() == other.sql()) {
             tables.push(Table {
@@ -116,7 +142,6 @@ fn current_tables(version: &Version, facts: &Facts, errors: &mut Vec<String>) ->
             });
         }
     }
-    tables
 }
 
 /// Updates each shadow column from its old column, and returns an error for each conflict.
@@ -165,15 +190,16 @@ fn update_shadow(shadow: &mut Shadow, now: &ColumnFacts, schema: &str) -> Result
     shadow.source = now.clone();
     shadow.sequence = now.sequence.clone();
     shadow.identity = identity_of(now, schema);
+    // The recorded default of an identity column is only the `nextval` call for the view.
     if was_identity {
         shadow.default = None;
     }
-    if now.ty != shadow.old_ty
-        || shadow
-            .original
-            .as_ref()
-            .is_some_and(|it| it.collation != now.collation)
-    {
+    // `original` has the old column's properties at the time of the expansion.
+    let has_other_collation = shadow
+        .original
+        .as_ref()
+        .is_some_and(|it| it.collation != now.collation);
+    if now.ty != shadow.old_ty || has_other_collation {
         return Err(Conflict::Type(shadow.old_ty.clone()));
     }
     let Some(original) = &shadow.original else {
@@ -192,7 +218,8 @@ fn update_shadow(shadow: &mut Shadow, now: &ColumnFacts, schema: &str) -> Result
     Ok(())
 }
 
-/// Earlier releases did not record whether a difference between the two columns was requested.
+/// Checks a shadow column from an earlier release, which did not record whether a difference between the two columns
+/// was requested. Any difference is therefore a conflict if the old column was `altered` after the expansion.
 fn check_without_original(shadow: &Shadow, now: &ColumnFacts) -> Result<(), Conflict> {
     if !now.altered {
         return Ok(());
@@ -207,59 +234,65 @@ fn check_without_original(shadow: &Shadow, now: &ColumnFacts) -> Result<(), Conf
     }
 }
 
-/// Assigns the existing replacements that still match. Returns the positions of the indexes that have none.
-///
-/// The server may print a replacement with other casts, so its recorded definition counts too.
-fn reuse_indexes(table: &mut Table, recorded: &Table, current: &TableFacts) -> Vec<usize> {
-    let mut unused: Vec<_> = current
+/// Gives each planned index the name of an existing replacement that still matches. Returns the indexes that have none.
+fn reuse_indexes(table: &mut Table, recorded: Option<&Table>, current: &TableFacts) -> Vec<Index> {
+    let mut unused: Vec<&IndexFacts> = current
         .indexes
         .iter()
         .filter(|it| is_replacement(&it.name) && it.valid)
         .collect();
     let mut missing = Vec::new();
-    for (at, index) in table.indexes.iter_mut().enumerate() {
-        let found = unused.iter().position(|twin| {
-            let as_recorded = recorded
-                .indexes
-                .iter()
-                .any(|it| it.twin == twin.name && it.definition == index.definition);
-            (as_recorded || twin.definition == index.definition)
-                && twin.unique == index.unique
-                && twin.tablespace == index.source.tablespace
-        });
+    for planned in &mut table.indexes {
+        let found = unused
+            .iter()
+            .position(|existing| index_matches(existing, planned, recorded));
         match found {
-            Some(found) => index.twin = unused.remove(found).name.clone(),
-            None => missing.push(at),
+            Some(found) => planned.twin = unused.remove(found).name.clone(),
+            None => missing.push(planned.clone()),
         }
     }
     missing
 }
 
-/// Assigns the existing replacements that still match. Returns the steps that add or validate the others.
-fn reuse_constraints(
-    expansion: &Expansion,
-    table: &mut Table,
-    recorded: &Table,
-    current: &TableFacts,
-) -> Vec<Step> {
-    let mut unused: Vec<_> = current
+/// The server may print an existing replacement with other casts, so its recorded definition counts too.
+fn index_matches(existing: &IndexFacts, planned: &Index, recorded: Option<&Table>) -> bool {
+    let mut recorded_indexes = recorded.into_iter().flat_map(|table| &table.indexes);
+    let has_same_definition = existing.definition == planned.definition
+        || recorded_indexes.any(|it| it.twin == existing.name && it.definition == planned.definition);
+    // `source` is the original index.
+    has_same_definition
+        && existing.unique == planned.unique
+        && existing.tablespace == planned.source.tablespace
+}
+
+/// Gives each planned constraint the name of an existing replacement that still matches, if there is one.
+fn reuse_constraints(table: &mut Table, recorded: Option<&Table>, current: &TableFacts) {
+    let mut unused: Vec<&ConstraintFacts> = current
         .constraints
         .iter()
         .filter(|it| is_replacement(&it.name))
         .collect();
-    for constraint in &mut table.constraints {
-        let found = unused.iter().position(|twin| {
-            let as_recorded = recorded
-                .constraints
-                .iter()
-                .any(|it| it.twin == twin.name && it.definition == constraint.definition);
-            (as_recorded || twin.bare_definition() == constraint.definition)
-                && (constraint.validated || !twin.validated)
-        });
+    for planned in &mut table.constraints {
+        let found = unused
+            .iter()
+            .position(|existing| constraint_matches(existing, planned, recorded));
         if let Some(found) = found {
-            constraint.twin = unused.remove(found).name.clone();
+            planned.twin = unused.remove(found).name.clone();
         }
     }
+}
+
+/// Like `index_matches`. A constraint can still be validated, but a validated one cannot become NOT VALID again.
+fn constraint_matches(existing: &ConstraintFacts, planned: &Constraint, recorded: Option<&Table>) -> bool {
+    let mut recorded_constraints = recorded.into_iter().flat_map(|table| &table.constraints);
+    let has_same_definition = existing.bare_definition() == planned.definition
+        || recorded_constraints.any(|it| it.twin == existing.name && it.definition == planned.definition);
+    let is_wrongly_validated = existing.validated && !planned.validated;
+    has_same_definition && !is_wrongly_validated
+}
+
+/// Returns the steps that add the replacement constraints that do not exist, and validate those that must be valid.
+fn missing_constraint_steps(expansion: &Expansion, table: &Table, current: &TableFacts) -> Vec<Step> {
     let mut steps = Vec::new();
     for addition in Addition::all(expansion, table) {
         let existing = current.constraints.iter().find(|it| it.name == addition.name);
@@ -285,10 +318,8 @@ fn referenced_index_errors(tables: &[Table], facts: &Facts) -> Vec<String> {
     for table in tables.iter().filter(|it| it.has_shadows()) {
         for reference in facts.of(table).iter().flat_map(|it| &it.referenced_by) {
             let index = &reference.index;
-            if is_kept(&reference.constraint)
-                && is_replacement(index)
-                && !table.indexes.iter().any(|it| it.twin == *index)
-            {
+            let is_outdated = is_replacement(index) && !table.indexes.iter().any(|it| it.twin == *index);
+            if is_outdated && is_kept(&reference.constraint) {
                 errors.push(format!(
                     "{}: a referenced key was altered after the expansion; make the same change to index {index}",
                     table.sql()

@@ -5,6 +5,9 @@
 //!
 //! Both the expansion, which adds the shadow columns, and the contraction, which swaps them in, make this plan from the
 //! schema as it is then. A `Table` is the plan for one table, and the `Facts` types are the server's description.
+//!
+//! A `Version` is a schema of views that an expansion has created for a new application. A table is `without_view` if
+//! applications keep using it directly. The `source` of a shadow column or an index describes the original.
 
 use super::facts::{ConstraintFacts, Dependent, Facts, IndexFacts, TableFacts, Version};
 use super::rename_columns::rename_columns;
@@ -14,6 +17,8 @@ use crate::model::{identifier, quote};
 /// The name prefix of shadow columns, indexes and constraints until they replace the originals.
 pub const PREFIX: &str = "pgctl_new_";
 
+/// Returns whether `name` is that of a replacement. The names of constraints have a leading `~`, so that they sort
+/// last.
 pub fn is_replacement(name: &str) -> bool {
     name.trim_start_matches('~').starts_with(PREFIX)
 }
@@ -46,6 +51,7 @@ pub fn plan(tables: &mut [Table], facts: &Facts, versions: &[Version]) -> Vec<St
         taken.extend(table.indexes.iter().map(|it| it.name.clone()));
         taken.extend(table.constraints.iter().map(|it| it.name.clone()));
     }
+    // Planning a table reads the others, so it works on a copy.
     let all = tables.to_vec();
     let mut errors = Vec::new();
     for (planned, table) in tables.iter_mut().zip(&all) {
@@ -72,11 +78,14 @@ pub fn plan(tables: &mut [Table], facts: &Facts, versions: &[Version]) -> Vec<St
     errors
 }
 
+/// Plans the replacements of one table.
 struct Planner<'a> {
     table: &'a Table,
+    /// The server's description of `table`.
     current: &'a TableFacts,
     /// All tables of the version.
     all: &'a [Table],
+    /// The index and constraint names that are in use, or already chosen.
     taken: &'a mut Vec<String>,
     errors: &'a mut Vec<String>,
 }
@@ -106,6 +115,7 @@ impl Planner<'_> {
                 .filter(|it| it.column == shadow.source.number)
             {
                 match view_of_version(dependent, versions) {
+                    // The swap drops an earlier version's view if the table gets a new one.
                     Some(view) if !table.without_view => old_views.push(view),
                     Some(_) => self.reject_dependent(
                         dependent,
@@ -130,6 +140,7 @@ impl Planner<'_> {
     fn check_references(&mut self, name: &str, shadow: &Shadow) {
         let current = self.current;
         for (reference, _) in current.references_to(name) {
+            // `up` is the USING expression. The referencing table must be planned too, so that its key is replaced.
             let why = if shadow.up.is_some() {
                 "so its values cannot be converted with USING"
             } else if !self.all.iter().any(|it| it.sql() == reference.table_sql()) {
@@ -187,14 +198,15 @@ impl Planner<'_> {
         if constraint.inherited {
             return None;
         }
-        let parent = changing_referenced_table(constraint, self.all);
-        if parent.is_none() && self.changing_column(constraint.columns.as_deref()).is_none() {
+        let changing_parent = changing_referenced_table(constraint, self.all);
+        if changing_parent.is_none() && self.changing_column(constraint.columns.as_deref()).is_none() {
             return None;
         }
         let name = &constraint.name;
         self.reject_properties("constraint", name, &constraint.unsupported);
+        // Only a foreign key has a `parent`, the table that it references.
         let definition = match &constraint.parent {
-            Some(parent_name) => self.foreign_key(constraint, parent_name, parent)?,
+            Some(parent_name) => self.foreign_key(constraint, parent_name, changing_parent)?,
             None => on_shadows(self.table, constraint.bare_definition()),
         };
         Some(Constraint {
@@ -205,7 +217,7 @@ impl Planner<'_> {
             validated: constraint.validated,
             parent: constraint.parent.clone(),
             comment: constraint.comment.clone(),
-            changing_parent: parent.map(Table::sql),
+            changing_parent: changing_parent.map(Table::sql),
         })
     }
 
@@ -222,6 +234,7 @@ impl Planner<'_> {
                 "foreign key {name} involves a partitioned table, where pgctl cannot replace it without blocking writes; use `pgctl ddl apply`"
             ));
         }
+        // Split `FOREIGN KEY (columns) REFERENCES parent(columns) actions`, and rewrite each part separately.
         let separator = format!(" REFERENCES {parent_name}({})", key.referenced_sql);
         let Some((local, actions)) = key.bare_definition().split_once(&separator) else {
             self.reject(format!(

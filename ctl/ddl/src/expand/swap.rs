@@ -6,6 +6,10 @@
 //!
 //! A `Table` is the plan for one table, and `current` is the server's description of it. A table is `without_view` if
 //! the new application keeps using it directly. `unused_for_s` is how long the old columns must not have been written.
+//!
+//! The `source` of a shadow column or an index is the server's description of the original. The `parent` of a
+//! constraint is the table that a foreign key references, and `changing_parent` is set if the referenced columns change
+//! too. `old_views` are the views of earlier schema versions that use the old columns.
 
 use super::create_version::locks_with_partitions;
 use super::facts::{COLUMN_DIGESTS_SQL, ColumnFacts, Facts, IndexFacts, TableFacts};
@@ -34,11 +38,13 @@ pub fn steps(expansion: &Expansion, tables: &[Table], facts: &Facts, unused_for_
     steps
 }
 
+/// Returns whether the table has a view, a shadow column or a replacement constraint. Other tables need no step.
 fn is_affected(table: &Table) -> bool {
     !table.without_view || table.has_shadows() || !table.constraints.is_empty()
 }
 
-/// Returns whether `table` must be swapped in one transaction with the other connected `tables`.
+/// Returns whether `table` must be swapped in one transaction with the other connected `tables`. A table without a view
+/// always counts as connected: it has a key that is widened, or a foreign key to a changing column.
 fn is_connected(table: &Table, tables: &[Table]) -> bool {
     let references_changing_column = table.constraints.iter().any(|it| it.changing_parent.is_some());
     let name = Some(table.sql());
@@ -53,19 +59,27 @@ fn is_connected(table: &Table, tables: &[Table]) -> bool {
 fn group_step(expansion: &Expansion, group: &[&Table], facts: &Facts, unused_for_s: Option<u64>) -> Step {
     let relations = relations_to_lock(expansion, group);
     let mut sql = vec![helpers::lock(expansion, &relations)];
+    // Under the locks, no write or migration can come between these checks and the swap.
     if group.iter().any(|table| table.has_shadows()) {
         sql.extend(unused_for_s.map(|seconds| final_write_check(expansion, "old", seconds)));
         sql.push(check_unchanged(expansion, group, facts));
     }
-    let described = || group.iter().filter_map(|table| Some((*table, facts.of(table)?)));
-    sql.extend(described().flat_map(|(table, current)| drop_constraints(table, current, group)));
-    for (table, current) in described() {
+    // A foreign key would keep the column that it references from being dropped, so all tables lose theirs first.
+    for &table in group {
+        if let Some(current) = facts.of(table) {
+            sql.extend(drop_constraints(table, current, group));
+        }
+    }
+    for &table in group {
+        let Some(current) = facts.of(table) else { continue };
         if table.has_shadows() {
             sql.extend(replace_columns(expansion, table, current, facts));
         }
+        // The originals were dropped with the old columns, so their names are free.
         sql.extend(rename_replacements(table));
     }
-    sql.extend(group.iter().flat_map(|table| renames(table)));
+    // The statements above use the old table names, so the tables are renamed last.
+    sql.extend(group.iter().flat_map(|table| rename_table_and_columns(table)));
     sql.push(expansion.set_state("contracting"));
     transaction(sql, locks_with_partitions(relations, group), Vec::new())
 }
@@ -91,6 +105,9 @@ fn relations_to_lock(expansion: &Expansion, group: &[&Table]) -> Vec<String> {
 }
 
 /// Returns SQL that fails if an old column or one of its objects has changed since planning, which can be hours ago.
+///
+/// A column's `digest` is a hash of its properties and dependent objects. The SQL loops over rows of table (`column1`),
+/// column (`column2`) and planned digest (`column3`), and skips tables that no longer exist.
 fn check_unchanged(expansion: &Expansion, group: &[&Table], facts: &Facts) -> String {
     let mut planned = Vec::new();
     for table in group {
@@ -163,6 +180,7 @@ fn drop_constraint(table: &str, constraint: &str) -> String {
     )
 }
 
+/// Removes the objects that served the two versions of a table, and then replaces each changing column.
 fn replace_columns(expansion: &Expansion, table: &Table, current: &TableFacts, facts: &Facts) -> Vec<String> {
     let name = table.sql();
     let mut sql: Vec<String> = table
@@ -170,9 +188,11 @@ fn replace_columns(expansion: &Expansion, table: &Table, current: &TableFacts, f
         .iter()
         .map(|view| format!("DROP VIEW {view}"))
         .collect();
+    // These triggers keep the columns in sync. The first copies writes that come through the view, so it needs one.
     let (first_trigger, last_trigger) = functions::trigger_names(expansion);
     sql.extend((!table.without_view).then(|| format!("DROP TRIGGER {first_trigger} ON {name}")));
     sql.push(format!("DROP TRIGGER {last_trigger} ON {name}"));
+    // This trigger kept upserts working while each unique index existed twice.
     sql.push(key_locks::drop_trigger(expansion, table));
     sql.extend(drop_outdated_indexes(table, current));
     for (column, shadow) in table.shadows() {
@@ -185,6 +205,7 @@ fn replace_columns(expansion: &Expansion, table: &Table, current: &TableFacts, f
             ));
         }
         sql.extend(replace_column(table, column, shadow));
+        // `tree_of` lists the table and its partitions.
         for relation in facts.tree_of(table) {
             if let Some(old) = relation.column(&column.name) {
                 sql.extend(restore_properties(
@@ -210,6 +231,7 @@ fn drop_outdated_indexes(table: &Table, current: &TableFacts) -> Vec<String> {
         .collect()
 }
 
+/// Drops the old column, and gives the shadow column its name, NOT NULL, default, identity and storage.
 fn replace_column(table: &Table, column: &Column, shadow: &Shadow) -> Vec<String> {
     let (name, new_name) = (table.sql(), quote(&column.new_name));
     let mut sql = save_sequence(table, shadow);
@@ -233,7 +255,10 @@ fn replace_column(table: &Table, column: &Column, shadow: &Shadow) -> Vec<String
     sql
 }
 
-/// Moves an owned sequence to the shadow column. An identity sequence cannot move, so its position is saved.
+/// Keeps the column's sequence from being lost with the old column, and widens it if the column becomes `bigint`.
+///
+/// An owned sequence moves to the shadow column. An identity sequence cannot move, so its position is saved in two
+/// transaction-local settings, which the SQL of `restore_identity` reads.
 fn save_sequence(table: &Table, shadow: &Shadow) -> Vec<String> {
     let mut sql = Vec::new();
     match (&shadow.identity, &shadow.sequence) {
@@ -255,19 +280,22 @@ fn save_sequence(table: &Table, shadow: &Shadow) -> Vec<String> {
     sql
 }
 
-/// The validated CHECK constraint lets NOT NULL skip the table scan. Since PostgreSQL 18, NOT NULL has a name.
+/// Makes the renamed shadow column NOT NULL if the plan says so, and drops the CHECK constraint that stood in for that.
+/// The validated CHECK constraint lets NOT NULL skip the table scan.
 fn restore_not_null(table: &Table, column: &str, shadow: &Shadow) -> Vec<String> {
     let name = table.sql();
     let mut sql = Vec::new();
-    match (&shadow.not_null, &shadow.source.not_null_constraint) {
-        (None, _) => {}
-        (Some(_), None) => sql.push(format!("ALTER TABLE {name} ALTER COLUMN {column} SET NOT NULL")),
-        (Some(_), Some((constraint, text))) => {
-            sql.push(format!(
-                "ALTER TABLE {name} ADD CONSTRAINT {} NOT NULL {column}",
-                quote(constraint)
-            ));
-            sql.extend(constraint_comment(table, constraint, text.as_deref()));
+    if shadow.not_null.is_some() {
+        match &shadow.source.not_null_constraint {
+            None => sql.push(format!("ALTER TABLE {name} ALTER COLUMN {column} SET NOT NULL")),
+            // Since PostgreSQL 18, NOT NULL has a name and can have a comment.
+            Some((constraint, comment_text)) => {
+                sql.push(format!(
+                    "ALTER TABLE {name} ADD CONSTRAINT {} NOT NULL {column}",
+                    quote(constraint)
+                ));
+                sql.extend(constraint_comment(table, constraint, comment_text.as_deref()));
+            }
         }
     }
     let check = quote(&not_null_check_name(&shadow.name));
@@ -275,6 +303,7 @@ fn restore_not_null(table: &Table, column: &str, shadow: &Shadow) -> Vec<String>
     sql
 }
 
+/// Creates the identity sequence again, with the position that `save_sequence` saved, its privileges and its comment.
 fn restore_identity(table: &Table, column: &str, shadow: &Shadow, identity: &Identity) -> Vec<String> {
     let sequence = table.qualify(&identity.sequence);
     let text = literal(&sequence);
@@ -295,9 +324,11 @@ fn restore_identity(table: &Table, column: &str, shadow: &Shadow, identity: &Ide
              EXECUTE format('REVOKE ALL ON SEQUENCE %s FROM %s', {text}, it); END LOOP; END"
         )),
     ];
-    let temporary = views::temporary_sequence_users(table, shadow);
+    // These roles were granted USAGE only so that the view's default could call `nextval`.
+    let temporary_users = views::temporary_sequence_users(table, shadow);
     for grant in &shadow.source.sequence_grants {
-        if grant.privilege != "USAGE" || !temporary.contains(grant.to.as_str()) {
+        let is_temporary = grant.privilege == "USAGE" && temporary_users.contains(grant.to.as_str());
+        if !is_temporary {
             sql.push(grant.sql("", &format!("SEQUENCE {sequence}")));
         }
     }
@@ -308,7 +339,8 @@ fn restore_identity(table: &Table, column: &str, shadow: &Shadow, identity: &Ide
     sql
 }
 
-/// `ALTER COLUMN TYPE` resets storage and compression, so only later changes to them are kept.
+/// `ALTER COLUMN TYPE` resets storage and compression, so only later changes to them are kept: the clauses that the old
+/// column has now (`source`), but did not have at the time of the expansion (`original`).
 fn restore_storage(table: &str, column: &str, shadow: &Shadow) -> Vec<String> {
     let is_later = |clause: &&String| {
         shadow
@@ -340,6 +372,7 @@ fn restore_properties(
     );
     sql.extend(old.options.as_ref().map(|options| format!("{set} ({options})")));
     sql.extend(comment(&format!("COLUMN {table}.{name}"), old.comment.as_deref()));
+    // Replace the shadow column's privileges with those that the old column has now.
     for grant in shadow.iter().flat_map(|it| &it.grants) {
         sql.push(format!("REVOKE ALL ({name}) ON {table} FROM {}", grant.to));
     }
@@ -347,12 +380,15 @@ fn restore_properties(
     sql
 }
 
+/// Gives the replacement indexes and constraints the names and comments of the originals. The `parts` of an index are
+/// those of the partitions.
 fn rename_replacements(table: &Table) -> Vec<String> {
     let name = table.sql();
     let mut sql = Vec::new();
     for index in &table.indexes {
         let twin = table.qualify(&index.twin);
         sql.extend(rename_index(&name, &twin, &index.source));
+        // The index backs a primary key or unique constraint. `put_off` is its DEFERRABLE clause.
         if let Some(key) = &index.key {
             sql.push(format!(
                 "ALTER TABLE {name} ADD CONSTRAINT {} {} USING INDEX {} {}",
@@ -402,7 +438,7 @@ fn rename_index(table: &str, twin: &str, original: &IndexFacts) -> Vec<String> {
 }
 
 /// Renames the table, and the columns whose type does not change.
-fn renames(table: &Table) -> Vec<String> {
+fn rename_table_and_columns(table: &Table) -> Vec<String> {
     let name = table.sql();
     let mut sql = Vec::new();
     for column in table

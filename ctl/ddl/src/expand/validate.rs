@@ -10,6 +10,9 @@
 //!
 //! `TableValidator` builds this plan for one table. It continues after an error, so that all errors are reported
 //! together.
+//!
+//! A *widening* is the special change of integer keys to `bigint`. It needs no views, because applications keep using
+//! the tables. The *rollout role* is the database role that runs the change.
 
 mod triggers;
 
@@ -57,26 +60,32 @@ pub fn validate_change(
 ) -> Result<ValidatedExpansion, Vec<String>> {
     let mut errors = version_name_errors(version, facts);
     let mut notes = Vec::new();
+    // A widening skips the columns that are already `bigint`.
     let change = change.without_wide_columns(facts, &mut errors);
+
+    // First plan the columns of every table.
     let (mut tables, mut validators) = (Vec::new(), Vec::new());
     for (name, requested) in &change.tables {
         let Some(table) = facts.requested(name) else {
             errors.push(format!("table {name} does not exist"));
             continue;
         };
+        // A table without a change of its own is listed only because its foreign keys must be replaced.
+        let has_own_change = *requested != TableChange::default();
         let mut validator = TableValidator {
             name,
             table,
             facts,
             versions,
             overrides,
-            without_view: change.widening || *requested == TableChange::default(),
+            without_view: change.widening || !has_own_change,
             errors: Vec::new(),
             notes: Vec::new(),
         };
         tables.push(validator.table(requested));
         validators.push(validator);
     }
+    // Then plan the indexes and constraints. A foreign key depends on the shadow columns of both its tables.
     errors.extend(replacements::plan(&mut tables, facts, versions));
     for (table, mut validator) in tables.iter_mut().zip(validators) {
         errors.extend(
@@ -128,11 +137,7 @@ fn general_notes(change: &Change, tables: &[Table]) -> Vec<String> {
 
 fn version_name_errors(version: &str, facts: &Facts) -> Vec<String> {
     let mut errors = Vec::new();
-    let has_valid_characters = version
-        .bytes()
-        .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_');
-    if !has_valid_characters || version.is_empty() || version.len() > VERSION_MAX || version.starts_with("pg")
-    {
+    if !is_valid_version_name(version) {
         errors.push(format!(
             "invalid version name {version:?}: use 1 to {VERSION_MAX} lowercase letters, digits or underscores, not starting with \"pg\", such as app_v2"
         ));
@@ -150,6 +155,13 @@ fn version_name_errors(version: &str, facts: &Facts) -> Vec<String> {
     errors
 }
 
+fn is_valid_version_name(version: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
+    (1..=VERSION_MAX).contains(&version.len())
+        && version.bytes().all(is_allowed)
+        && !version.starts_with("pg")
+}
+
 /// Collects the errors and notes for one table.
 pub(super) struct TableValidator<'a> {
     /// The table's name as written in the change.
@@ -160,6 +172,7 @@ pub(super) struct TableValidator<'a> {
     pub facts: &'a Facts,
     versions: &'a [Version],
     overrides: Overrides,
+    /// Whether applications keep using the table itself.
     without_view: bool,
     errors: Vec<String>,
     pub notes: Vec<String>,
@@ -192,6 +205,7 @@ impl TableValidator<'_> {
             grants: table_facts.grants.clone(),
             partitioned: changes_types && table_facts.partitioned(),
             without_view: self.without_view,
+            // With the querying role's rights, the view would need SELECT on all of its columns.
             has_owner_view: !self.table.row_security && self.has_column_readers(),
             rewrite: self.may_rewrite(),
             ..Table::default()
@@ -255,7 +269,9 @@ impl TableValidator<'_> {
         }
     }
 
-    /// Returns the columns of the primary key, if the table or one of its partitions has triggers.
+    /// Returns the columns of the primary key if the table or one of its partitions has triggers, and otherwise none.
+    /// So that those triggers see no change that the application did not make, an update then fills the shadow columns
+    /// only if it changes this key or a changing column.
     fn watched_key(&self, table: &Table) -> Vec<String> {
         let has_triggers = self.facts.tree_of(table).any(|it| !it.triggers.is_empty());
         match self.table.indexes.iter().find(|index| index.primary) {
@@ -274,6 +290,8 @@ impl TableValidator<'_> {
         grants.any(|it| it.privilege == "SELECT" && !reads_table(&it.to))
     }
 
+    /// Returns whether a table rewrite fills the shadow columns instead of a backfill. The server reports `bytes` only
+    /// for a table without a primary key.
     fn may_rewrite(&self) -> bool {
         self.without_view && self.table.bytes.is_some_and(|bytes| bytes <= REWRITE_BYTES_MAX)
     }
@@ -288,12 +306,13 @@ impl TableValidator<'_> {
         if !table_facts.owned {
             self.reject("the rollout role lacks the privileges of the table's owner");
         }
-        if table_facts.row_security && !self.without_view && self.facts.server_version < 150_000 {
+        let view_needs_row_security = table_facts.row_security && !self.without_view;
+        if view_needs_row_security && self.facts.server_version < 150_000 {
             self.reject(
                 "the table uses row security, which views preserve only in PostgreSQL 15 or later (security_invoker)",
             );
         }
-        if table_facts.row_security && !self.without_view && self.has_column_readers() {
+        if view_needs_row_security && self.has_column_readers() {
             self.reject(
                 "a view cannot preserve both row security and a SELECT privilege on only some columns",
             );
@@ -320,7 +339,8 @@ impl TableValidator<'_> {
 
     fn check_backfill(&mut self) {
         let table_facts = self.table;
-        if !table_facts.keyed && !self.may_rewrite() {
+        let has_primary_key = table_facts.keyed;
+        if !has_primary_key && !self.may_rewrite() {
             self.reject("the table has no primary key, which the backfill requires; add one");
         }
         if table_facts.forced_row_security {
@@ -390,6 +410,7 @@ impl TableValidator<'_> {
         }
     }
 
+    /// Returns the default of the new column. Rejects a change that converts the values but keeps the old default.
     fn shadow_default(&mut self, column: &ColumnFacts, change: &ColumnChange) -> Option<String> {
         if !column.identity.is_empty() {
             // The new application draws values from the same sequence.
@@ -399,6 +420,7 @@ impl TableValidator<'_> {
                 literal(sequence)
             ));
         }
+        // `requested` is `None` for DROP DEFAULT.
         if let Some(requested) = &change.default {
             return requested.clone();
         }
@@ -415,22 +437,24 @@ impl TableValidator<'_> {
     /// A NULL that one version allows must have a valid counterpart in the other.
     fn check_nulls(&mut self, column: &ColumnFacts, change: &ColumnChange) {
         let name = &column.name;
-        let not_null = change.not_null.unwrap_or(column.not_null);
-        if column.default.is_some() && !not_null && !self.without_view && !self.overrides.null_becomes_default
-        {
+        let old_is_nullable = !column.not_null;
+        let new_is_nullable = !change.not_null.unwrap_or(column.not_null);
+        // The trigger cannot tell an explicit NULL that comes through the view from an omitted value.
+        let null_becomes_default = column.default.is_some() && new_is_nullable && !self.without_view;
+        if null_becomes_default && !self.overrides.null_becomes_default {
             self.reject(format!(
                 "column {name} is nullable and has a default, so an explicit NULL inserted by the new application is treated \
                  as omitted and becomes the default; use --null-becomes-default if no application inserts NULL, or drop the \
                  default first"
             ));
         }
-        if !column.not_null && not_null && change.up.is_none() {
+        if old_is_nullable && !new_is_nullable && change.up.is_none() {
             self.reject(format!(
                 "column {name} is nullable only in the old version; specify a replacement for NULL with USING coalesce({name}, \
                  ...)"
             ));
         }
-        if column.not_null && !not_null && change.down.is_none() {
+        if !old_is_nullable && new_is_nullable && change.down.is_none() {
             self.reject(format!(
                 "column {name} is nullable only in the new version; specify a replacement for NULL with -- pgctl:down {name} = \
                  coalesce({name}, ...)"
@@ -443,11 +467,9 @@ impl TableValidator<'_> {
         if column.identity.is_empty() {
             return None;
         }
-        if change.up.is_some()
-            || change.down.is_some()
-            || change.default.is_some()
-            || change.not_null == Some(false)
-        {
+        let converts_values = change.up.is_some() || change.down.is_some();
+        let drops_not_null = change.not_null == Some(false);
+        if converts_values || drops_not_null || change.default.is_some() {
             self.reject(format!(
                 "{} is an identity column: only a change to a larger type is supported, without conversions or a default",
                 column.name
@@ -465,15 +487,8 @@ impl TableValidator<'_> {
             ("pgctl:down", &change.down, new_name),
         ];
         for (clause, expression, allowed) in directions {
-            let mut others = Vec::new();
-            let columns = &self.table.columns;
-            // Nothing is renamed. The call only visits each column name in the expression.
-            let _ = rename_columns(expression.as_deref().unwrap_or_default(), |word| {
-                if word != allowed && columns.iter().any(|column| column.name == word) {
-                    others.push(word.to_owned());
-                }
-                None
-            });
+            let mut others = used_columns(expression.as_deref().unwrap_or_default(), self.table);
+            others.retain(|column| column.as_str() != allowed);
             for other in others {
                 self.reject(format!(
                     "{clause} of {name} uses {other}, but may use only {allowed}: pgctl detects which version wrote a row from the changed columns"
@@ -481,6 +496,19 @@ impl TableValidator<'_> {
             }
         }
     }
+}
+
+/// Lists each occurrence of a column of `table` in the SQL `expression`.
+fn used_columns(expression: &str, table: &TableFacts) -> Vec<String> {
+    let mut used = Vec::new();
+    // Nothing is renamed. The call only visits each column name in the expression.
+    let _unchanged = rename_columns(expression, |word| {
+        if table.column(word).is_some() {
+            used.push(word.to_owned());
+        }
+        None
+    });
+    used
 }
 
 /// Describes the column's identity, if it has one. In `column.identity`, `a` stands for ALWAYS.

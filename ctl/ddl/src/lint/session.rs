@@ -1,4 +1,8 @@
 //! Analyzes the statements of one script in order, and adds the findings that depend on earlier statements.
+//!
+//! This is part of the DDL linter. A *finding* is one of its messages, and strings such as `H75` are its rule IDs (see
+//! `docs/ddl-rules.md`). A *suppression* is a comment that turns a rule off. The planner of a *rollout*, which runs a
+//! script in separately committed steps, uses the session too.
 
 use super::savepoints::Savepoints;
 use super::{AnalyzedStatement, OLDEST, Options, is_concurrent, step_severity};
@@ -91,10 +95,12 @@ impl<'o> Session<'o> {
         catalog: &Catalog,
     ) -> AnalyzedStatement {
         let mut analysis = analyze_statement(&statement, catalog, self.context());
+        // The next call appends this statement's own locks.
         let earlier_locks = self.held_locks.len();
         self.check_across_statements(&statement, &mut analysis, catalog);
         if self.is_rollout {
             let locked = self.held_locks.get(..earlier_locks).unwrap_or_default();
+            // A rollout waits for locks safely and knows the sizes of the tables, which changes some severities.
             step_severity::adjust(&mut analysis, &statement, locked, catalog);
         }
         append_user_impact(&mut analysis);
@@ -129,6 +135,8 @@ impl<'o> Session<'o> {
     }
 
     /// Applies the rules that depend on earlier statements or settings, and warns about the WAL of a table rewrite.
+    /// Also records the statement's locks for later statements, and adapts its automatic fix to the session's
+    /// `lock_timeout`.
     fn check_across_statements(&mut self, statement: &Statement, analysis: &mut Analysis, catalog: &Catalog) {
         let kind = &statement.kind;
         if matches!(

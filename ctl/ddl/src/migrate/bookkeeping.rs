@@ -3,6 +3,10 @@
 //! There are two records. The *version table* belongs to the directory's migration tool, and is written as that tool
 //! would write it. The *history* is pgctl's own `pgctl.migrations`. A `Series` is a directory's migrations together
 //! with both records. A migration is *dirty* from its first step to its last, unless it runs as one transaction.
+//!
+//! A *rollout* runs the files in steps, each of which commits separately. `self.rows` holds the rows of the version
+//! table as they were at planning, and `self.name` is that table's SQL name. The tool itself may run meanwhile, so the
+//! SQL first checks that the records are still as planned.
 
 use super::series::number;
 use super::{Entry, Error, File, History, Migration, Series, Tool, VersionTable};
@@ -25,6 +29,7 @@ enum Progress {
     Complete,
 }
 
+/// Returns a statement that raises `CONCURRENT_CHANGE` if the SQL `condition` is true.
 fn fail_if(condition: &str) -> String {
     let body = format!("BEGIN IF {condition} THEN RAISE '{CONCURRENT_CHANGE}'; END IF; END");
     format!("/* migration bookkeeping */ DO {}", literal(&body))
@@ -48,6 +53,7 @@ impl VersionTable {
     /// Fails if the table is unreadable.
     pub fn guard_sql(&self) -> Result<String, Error> {
         let (table, row_count) = (&self.name, self.values()?.len());
+        // A table without columns did not exist when it was read.
         let has_changed = if self.columns.is_empty() {
             format!("to_regclass({}) IS NOT NULL", literal(table))
         } else if self.rows.is_some() && row_count > 0 {
@@ -100,7 +106,7 @@ impl Series {
         if self.lacks_table {
             sql.extend(self.create_version_table());
         } else if self.tool == Tool::GolangMigrate {
-            sql.push(self.fail_if_only_row_changed());
+            sql.push(self.fail_if_golang_migrate_row_changed());
         }
         sql
     }
@@ -111,10 +117,12 @@ impl Series {
         };
         let table = &self.name;
         let mut sql = vec![fail_if(&format!("to_regclass({}) IS NOT NULL", literal(table)))];
+        // Drizzle keeps its table in a schema of its own.
         if self.tool == Tool::Drizzle {
             sql.push(create_schema_of(table));
         }
         sql.push(format!("CREATE TABLE {table} ({columns})"));
+        // goose starts its table with version 0.
         if self.tool == Tool::Goose {
             sql.push(format!(
                 "INSERT INTO {table} (version_id, is_applied) VALUES (0, true)"
@@ -123,7 +131,8 @@ impl Series {
         sql
     }
 
-    fn fail_if_only_row_changed(&self) -> String {
+    /// golang-migrate keeps at most one row, with its highest version. This compares that row as text.
+    fn fail_if_golang_migrate_row_changed(&self) -> String {
         let table = &self.name;
         let seen = match self.rows.first_key_value() {
             Some((version, row)) => format!("{version} {}", row.is_dirty),
@@ -216,7 +225,7 @@ impl Series {
             Tool::Flyway => {
                 let last = format!(
                     "SELECT max(installed_rank) FROM {table} WHERE version = {}",
-                    literal(&flyway_name(file).0)
+                    literal(&FlywayName::of(file).version)
                 );
                 format!("success AND type IN ('SQL', 'SQL_BASELINE') AND installed_rank = ({last})")
             }
@@ -231,6 +240,7 @@ impl Series {
         )))
     }
 
+    /// Returns the statements that record `progress` in the version table, as the tool would.
     fn write_version(&self, Migration { version, file, .. }: &Migration, progress: Progress) -> Vec<String> {
         let is_dirty = progress == Progress::Dirty;
         let table = &self.name;
@@ -303,29 +313,36 @@ impl Series {
 
     fn write_flyway_version(&self, version: &str, file: &File, progress: Progress) -> Vec<String> {
         let (table, script, checksum) = (&self.name, literal(&file.name), tool_checksum(file));
-        let (written, description) = flyway_name(file);
-        let written = literal(&written);
+        let FlywayName {
+            version: stored_version,
+            description,
+        } = FlywayName::of(file);
+        let stored_version = literal(&stored_version);
         match self.rows.get(version) {
+            // The row of a failed attempt is replaced below.
             Some(row) if row.is_dirty => {}
+            // The version is already applied, so only its checksum may have to change.
             Some(_) => {
                 return vec![format!(
-                    "UPDATE {table} SET checksum = {checksum} WHERE version = {written} AND type = 'SQL'"
+                    "UPDATE {table} SET checksum = {checksum} WHERE version = {stored_version} AND type = 'SQL'"
                 )];
             }
+            // A baseline row stands for all lower versions.
             None if self.is_below_baseline(version) => return Vec::new(),
             None => {}
         }
+        // Baseline migrations have names such as `B1__name.sql`.
         let is_baseline = file
             .name
             .rsplit('/')
             .next()
             .is_some_and(|name| name.starts_with('B'));
         vec![
-            format!("DELETE FROM {table} WHERE version = {written} AND NOT success"),
+            format!("DELETE FROM {table} WHERE version = {stored_version} AND NOT success"),
             format!(
                 "INSERT INTO {table} (installed_rank, version, description, type, script, checksum, installed_by, execution_time, \
-                 success) SELECT coalesce(max(installed_rank), 0) + 1, {written}, left({}, 200), '{}', {script}, {checksum}, \
-                 current_user, 0, {} FROM {table}",
+                 success) SELECT coalesce(max(installed_rank), 0) + 1, {stored_version}, left({}, 200), '{}', \
+                 {script}, {checksum}, current_user, 0, {} FROM {table}",
                 literal(&description),
                 if is_baseline { "SQL_BASELINE" } else { "SQL" },
                 progress == Progress::Complete
@@ -383,13 +400,24 @@ fn unfinished_in_prisma(name: &str) -> String {
     )
 }
 
-/// Returns the version and the description as Flyway stores them.
-fn flyway_name(file: &File) -> (String, String) {
-    let name = file.name.rsplit('/').next().unwrap_or_default();
-    let stem = name
-        .rsplit_once('.')
-        .and_then(|(stem, _)| stem.get(1..))
-        .unwrap_or_default();
-    let (version, description) = stem.split_once("__").unwrap_or((stem, ""));
-    (version.replace('_', "."), description.replace('_', " "))
+/// The version and the description as Flyway stores them: `1.2` and `add users` for `V1_2__add_users.sql`.
+struct FlywayName {
+    version: String,
+    description: String,
+}
+
+impl FlywayName {
+    fn of(file: &File) -> FlywayName {
+        let name = file.name.rsplit('/').next().unwrap_or_default();
+        // Remove the extension and the prefix letter.
+        let stem = name
+            .rsplit_once('.')
+            .and_then(|(stem, _)| stem.get(1..))
+            .unwrap_or_default();
+        let (version, description) = stem.split_once("__").unwrap_or((stem, ""));
+        FlywayName {
+            version: version.replace('_', "."),
+            description: description.replace('_', " "),
+        }
+    }
 }

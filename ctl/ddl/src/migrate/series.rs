@@ -3,6 +3,9 @@
 //! A database has two records of them. The *version table* (`rows`) belongs to the migration tool. The *history*
 //! (`entries`) is pgctl's own `pgctl.migrations`, which adds checksums and unfinished files. A *series* is the part of
 //! the history that belongs to one version table, or to none.
+//!
+//! Most tools store a row for each version. golang-migrate stores only the highest one. In Flyway, a *baseline* row
+//! stands for all lower versions, and a *repeatable* migration has no version and runs again whenever its file changes.
 
 use super::layout::flyway::Version;
 use super::layout::{Directory, Objection};
@@ -72,11 +75,32 @@ pub struct Series {
     pub(super) history: History,
     /// The entries of this series, by version.
     entries: BTreeMap<String, Entry>,
+    /// The rows of the version table, by version.
     pub(super) rows: BTreeMap<String, Row>,
     /// The directory's files that are no migrations. An earlier release may have recorded some.
     other_files: BTreeSet<String>,
 }
 
+/// The latest migration that has run. A pending file that precedes it is out of order.
+struct LatestRun {
+    /// The position in the directory of the last file that has run.
+    position: Option<usize>,
+    /// The version below which a pending file is out of order, regardless of its position in the directory.
+    version: Option<i64>,
+}
+
+impl LatestRun {
+    fn is_after(&self, position: usize, migration: &Migration) -> bool {
+        let has_later_position = self.position.is_some_and(|latest| position < latest);
+        let has_higher_version = match (number(&migration.version), self.version) {
+            (Some(version), Some(latest)) => version < latest,
+            _ => false,
+        };
+        has_later_position || has_higher_version
+    }
+}
+
+/// Returns the version as a number, if it is one. In comparisons, `None` is lower than every number.
 pub(super) fn number(version: &str) -> Option<i64> {
     version.parse().ok()
 }
@@ -111,6 +135,7 @@ impl Series {
         let name = table.map_or(Tool::None.name(), |table| &table.name).to_owned();
         let key = History::series_name(&name, schema);
         let mut migrations = directory.migrations.clone();
+        // The history alone identifies a migration by its file name.
         if tool == Tool::None {
             for migration in &mut migrations {
                 migration.version.clone_from(&migration.file.name);
@@ -163,6 +188,7 @@ impl Series {
         );
         let recorded = BTreeSet::from_iter(self.entries().map(|entry| entry.file.as_str()));
         directory.check(|name| pending.contains(name), &recorded, self.is_new())?;
+        // pgctl cannot run a repeatable migration, so none may be due. Its row has the file's name as its version.
         let is_current = |it: &&Migration| {
             let row = self.rows.get(&it.file.name);
             recorded.contains(it.file.name.as_str())
@@ -197,19 +223,13 @@ impl Series {
     #[must_use]
     pub fn statuses(&self) -> Vec<Status> {
         let absent = self.absent_statuses();
-        let last_run = self
-            .migrations
-            .iter()
-            .rposition(|migration| self.progress(&migration.version) != State::Pending);
-        let overtaking_version = self.highest_overtaking_version(&absent);
+        let latest = self.latest_run(&absent);
         let mut statuses = Vec::new();
-        for (at, migration) in self.migrations.iter().enumerate() {
-            let is_overtaken = last_run.is_some_and(|last_run| at < last_run)
-                || number(&migration.version).is_some_and(|version| Some(version) < overtaking_version);
-            let state = match self.progress(&migration.version) {
+        for (position, migration) in self.migrations.iter().enumerate() {
+            let state = match self.recorded_state(&migration.version) {
                 State::Applied => self.compare_checksum(migration),
                 State::Pending if self.has_run_before(migration, &absent) => State::Repeated,
-                State::Pending if is_overtaken => State::OutOfOrder,
+                State::Pending if latest.is_after(position, migration) => State::OutOfOrder,
                 state => state,
             };
             statuses.push(Status {
@@ -240,14 +260,18 @@ impl Series {
             .collect()
     }
 
-    /// Returns the version below which a pending file is out of order, regardless of its position in the directory.
-    fn highest_overtaking_version(&self, absent: &[Status]) -> Option<i64> {
+    /// Finds the latest migration that has run. `absent` has the recorded versions without a file.
+    fn latest_run(&self, absent: &[Status]) -> LatestRun {
+        let has_run = |migration: &Migration| self.recorded_state(&migration.version) != State::Pending;
         let mut versions = Vec::from_iter(absent.iter().map(|status| &status.version));
         // Drizzle skips a file whose time precedes that of any applied one.
         if self.tool == Tool::Drizzle {
             versions.extend(self.rows.keys());
         }
-        versions.into_iter().filter_map(|version| number(version)).max()
+        LatestRun {
+            position: self.migrations.iter().rposition(has_run),
+            version: versions.into_iter().filter_map(|version| number(version)).max(),
+        }
     }
 
     /// Returns the migrations whose state satisfies `wanted`, in order.
@@ -277,8 +301,9 @@ impl Series {
         self.entries.get(version)
     }
 
-    /// Returns `Applied`, `Dirty` or `Pending`.
-    fn progress(&self, version: &str) -> State {
+    /// Returns `Applied`, `Dirty` or `Pending`. The version table takes precedence over the history. If that table
+    /// lacks a version that the history has as complete, the tool may have reverted it.
+    fn recorded_state(&self, version: &str) -> State {
         match (self.rows.get(version), self.entry(version)) {
             (Some(row), _) if row.is_dirty => State::Dirty,
             (Some(_), _) => State::Applied,
@@ -308,16 +333,21 @@ impl Series {
         own < highest && !is_gap
     }
 
+    /// Returns whether the version is at or below one of Flyway's baselines.
     pub(super) fn is_below_baseline(&self, version: &str) -> bool {
         let mut baselines = self.rows.iter().filter(|(_, row)| row.is_baseline);
         baselines.any(|(baseline, _)| Version::parse(version) <= Version::parse(baseline))
     }
 
+    /// Returns the state of a recorded version that has no migration file, or `None` if it is not worth reporting.
     fn absent_status(&self, version: &str) -> Option<Status> {
         let name = self.entry(version).map_or(version, |entry| &entry.file);
-        let state = match self.progress(version) {
+        let state = match self.recorded_state(version) {
+            // The tool has reverted the version.
             State::Pending => return None,
+            // The file exists, but is not a versioned migration.
             State::Applied if self.other_files.contains(name) => return None,
+            // A baseline needs no file.
             State::Applied if self.rows.get(version).is_some_and(|row| row.is_baseline) => return None,
             State::Applied => State::Missing,
             state => state,
@@ -330,6 +360,8 @@ impl Series {
         })
     }
 
+    /// Returns `Applied`, `Edited` or `Unrecorded` for a file that has run. The tool's checksum decides whether it was
+    /// edited. If the tool stores none, the history's does.
     fn compare_checksum(&self, Migration { version, file, .. }: &Migration) -> State {
         let by_tool = self.rows.get(version).and_then(|row| row.checksum.as_ref());
         let entry = self.entry(version).filter(|entry| entry.complete);
@@ -354,8 +386,10 @@ impl Series {
         }
         self.history.files.iter().any(|entry| {
             if entry.series == self.key {
+                // The file was renamed: a file with the same contents has run, and no longer exists.
                 entry.checksum == file.checksum && absent.iter().any(|status| status.version == entry.version)
             } else {
+                // Another series has run a file of this name in the same schema.
                 entry.file == file.name && entry.is_in_schema_of(&self.key)
             }
         })

@@ -1,4 +1,7 @@
 //! The migration tools that pgctl models, with their version tables and locks.
+//!
+//! A *version table* is the table in which a tool records the files that it has applied. The checksums and advisory
+//! lock keys here must equal those that each tool computes, so their constants and formulas come from the tools.
 
 use super::VersionTable;
 use crate::model::identifier;
@@ -111,6 +114,7 @@ impl Tool {
             Tool::Sqlx => Some(format!("\\x{:x}", Sha384::digest(bytes))),
             Tool::Prisma | Tool::Drizzle => Some(format!("{:x}", Sha256::digest(bytes))),
             Tool::Flyway => {
+                // Flyway ignores a byte order mark and all line breaks.
                 let mut content = bytes
                     .strip_prefix("\u{feff}".as_bytes())
                     .unwrap_or(bytes)
@@ -127,35 +131,45 @@ impl Tool {
     #[must_use]
     pub fn lock_keys(self, database: &str, table: &str) -> Vec<i64> {
         let (schema, table) = split_name(table);
-        let crc = |text: &str| crc32fast::hash(text.as_bytes());
         match self {
             // The command line tool has the slash of the URL's path in the database's name.
-            Tool::GolangMigrate => ["", "/"]
-                .map(|slash| {
-                    crc(&format!("{schema}\0{table}\0{slash}{database}"))
-                        .wrapping_mul(1_486_364_155)
-                        .into()
-                })
-                .into(),
-            Tool::Goose => vec![4_097_083_626, 5_887_940_537_704_921_958],
-            Tool::Sqlx => vec![0x3d32_ad9e * i64::from(crc(database))],
-            Tool::Flyway => {
-                // Java's hash of the quoted name.
-                let name = format!("\"{schema}\".\"{table}\"");
-                let hash = name.encode_utf16().fold(0_i32, |hash, unit| {
-                    hash.wrapping_mul(31).wrapping_add(unit.into())
-                });
-                vec![i64::from_be_bytes(*b"\0\0Flyway") + i64::from(hash)]
-            }
-            Tool::Prisma => vec![72_707_369],
+            Tool::GolangMigrate => vec![
+                golang_migrate_lock_key(&schema, &table, database),
+                golang_migrate_lock_key(&schema, &table, &format!("/{database}")),
+            ],
+            Tool::Goose => GOOSE_LOCK_KEYS.to_vec(),
+            Tool::Sqlx => vec![SQLX_LOCK_FACTOR * i64::from(crc32fast::hash(database.as_bytes()))],
+            Tool::Flyway => vec![flyway_lock_key(&schema, &table)],
+            Tool::Prisma => vec![PRISMA_LOCK_KEY],
             Tool::Dbmate | Tool::Diesel | Tool::Drizzle | Tool::None => Vec::new(),
         }
     }
 }
 
+const GOOSE_LOCK_KEYS: [i64; 2] = [4_097_083_626, 5_887_940_537_704_921_958];
+const PRISMA_LOCK_KEY: i64 = 72_707_369;
+const SQLX_LOCK_FACTOR: i64 = 0x3d32_ad9e;
+const GOLANG_MIGRATE_LOCK_FACTOR: u32 = 1_486_364_155;
+
+fn golang_migrate_lock_key(schema: &str, table: &str, database: &str) -> i64 {
+    let names = format!("{schema}\0{table}\0{database}");
+    i64::from(crc32fast::hash(names.as_bytes()).wrapping_mul(GOLANG_MIGRATE_LOCK_FACTOR))
+}
+
+/// The key is the bytes of "Flyway" as a number, plus Java's `String.hashCode` of the quoted name.
+fn flyway_lock_key(schema: &str, table: &str) -> i64 {
+    let name = format!("\"{schema}\".\"{table}\"");
+    let mut hash = 0_i32;
+    for unit in name.encode_utf16() {
+        hash = hash.wrapping_mul(31).wrapping_add(i32::from(unit));
+    }
+    i64::from_be_bytes(*b"\0\0Flyway") + i64::from(hash)
+}
+
 /// Returns the schema and the name in a qualified SQL name, without quotes.
 #[must_use]
 pub fn split_name(qualified: &str) -> (String, String) {
+    // Split at the first dot outside double quotes.
     let mut is_quoted = false;
     let separator = qualified.split_once(|c| {
         is_quoted ^= c == '"';

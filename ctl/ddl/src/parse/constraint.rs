@@ -8,16 +8,6 @@ use super::cursor::Cursor;
 use super::tokens::SqlToken;
 use crate::model::{Constraint, ConstraintKind, Name, quote};
 
-/// The text to insert, and its position, to turn a column constraint into the equivalent table constraint. On a column
-/// `a`, for example, `PRIMARY KEY` becomes `PRIMARY KEY (a)`, and `REFERENCES t` becomes `FOREIGN KEY (a) REFERENCES
-/// t`.
-struct ColumnInsertion {
-    /// The number of tokens that precede the insertion.
-    after_tokens: usize,
-    /// The text to insert, which names the column.
-    column: String,
-}
-
 impl<'w, 'a> Cursor<'w, 'a> {
     /// Parses a table constraint, starting at `CONSTRAINT name` or at its first keyword.
     pub fn table_constraint(&mut self) -> Option<Constraint> {
@@ -54,7 +44,8 @@ impl<'w, 'a> Cursor<'w, 'a> {
         } else {
             return None;
         };
-        Some(self.finish_constraint(name, kind, begin, None))
+        let body = self.text(self.consumed_since(begin));
+        Some(self.finish_constraint(name, kind, body))
     }
 
     /// Parses the rest of `EXCLUDE [USING method] (column WITH operator, ...)`.
@@ -72,36 +63,28 @@ impl<'w, 'a> Cursor<'w, 'a> {
     /// Parses a column constraint, or returns `None` if none follows. Its body is converted to table-constraint syntax.
     pub fn column_constraint(&mut self, column: &str, name: Option<String>) -> Option<Constraint> {
         let begin = self.rest();
-        // Each branch adjusts the insertion. `NOT NULL` and `PRIMARY KEY` are two tokens, after which the column
-        // follows. `CHECK` and `EXCLUDE` need no insertion.
-        let mut insertion = ColumnInsertion {
-            after_tokens: 0,
-            column: format!(" ({}) ", quote(column)),
-        };
+        let kind = self.column_constraint_kind(column)?;
+        let body = self.table_constraint_text(self.consumed_since(begin), &kind, column);
+        Some(self.finish_constraint(name, kind, body))
+    }
+
+    fn column_constraint_kind(&mut self, column: &str) -> Option<ConstraintKind> {
         let columns = vec![column.to_owned()];
-        let kind = if self.eat("not null") {
-            insertion = ColumnInsertion {
-                after_tokens: 2,
-                column: format!(" {} ", quote(column)),
-            };
+        Some(if self.eat("not null") {
             ConstraintKind::NotNull {
                 column: column.to_owned(),
             }
         } else if self.eat("check") {
             let inner = self.parens();
-            insertion.column.clear();
             ConstraintKind::Check(self.expr(inner))
         } else if self.eat("unique") {
             self.eat_any(&["nulls not distinct", "nulls distinct"]);
-            insertion.after_tokens = self.consumed_since(begin).len();
             self.key_columns_or_index();
             ConstraintKind::Unique { columns, index: None }
         } else if self.eat("primary key") {
-            insertion.after_tokens = 2;
             self.key_columns_or_index();
             ConstraintKind::PrimaryKey { columns, index: None }
         } else if self.eat("references") {
-            insertion.column.insert_str(0, "FOREIGN KEY");
             let (parent, parent_columns) = self.parent()?;
             ConstraintKind::ForeignKey {
                 columns,
@@ -109,12 +92,40 @@ impl<'w, 'a> Cursor<'w, 'a> {
                 parent_columns,
             }
         } else if self.eat("exclude") {
-            insertion.column.clear();
             self.exclusion()
         } else {
             return None;
+        })
+    }
+
+    /// Turns the `tokens` of a column constraint into the equivalent table constraint. On a column `a`, for example,
+    /// `PRIMARY KEY` becomes `PRIMARY KEY (a)`, and `REFERENCES t` becomes `FOREIGN KEY (a) REFERENCES t`.
+    fn table_constraint_text(
+        &self,
+        tokens: &'w [SqlToken<'a>],
+        kind: &ConstraintKind,
+        column: &str,
+    ) -> String {
+        // The column follows these keywords, or comes first if there are none.
+        let mut cursor = self.subcursor(tokens);
+        cursor.eat_any(&[
+            "not null",
+            "primary key",
+            "unique nulls not distinct",
+            "unique nulls distinct",
+            "unique",
+        ]);
+        let (keywords, rest) = (self.text(cursor.consumed_since(tokens)), self.text(cursor.rest()));
+        let column = quote(column);
+        let text = match kind {
+            ConstraintKind::NotNull { .. } => format!("{keywords} {column} {rest}"),
+            ConstraintKind::Unique { .. } | ConstraintKind::PrimaryKey { .. } => {
+                format!("{keywords} ({column}) {rest}")
+            }
+            ConstraintKind::ForeignKey { .. } => format!("FOREIGN KEY ({column}) {rest}"),
+            ConstraintKind::Check(_) | ConstraintKind::Exclude { .. } => rest,
         };
-        Some(self.finish_constraint(name, kind, begin, Some(insertion)))
+        text.trim().to_owned()
     }
 
     /// Parses what follows `UNIQUE` or `PRIMARY KEY`. Returns either the key columns, or no columns and the index that
@@ -156,25 +167,13 @@ impl<'w, 'a> Cursor<'w, 'a> {
         Some((parent, columns))
     }
 
-    /// Parses the trailing attributes of the constraint, and builds the constraint. `begin` holds all tokens from the
-    /// constraint's first keyword onward, so the part consumed since then is the constraint's text.
+    /// Parses the trailing attributes of the constraint, and builds the constraint. `body` is its text so far.
     fn finish_constraint(
         &mut self,
         name: Option<String>,
         kind: ConstraintKind,
-        begin: &'w [SqlToken<'a>],
-        insertion: Option<ColumnInsertion>,
+        mut body: String,
     ) -> Constraint {
-        let constraint_tokens = self.consumed_since(begin);
-        let mut body = match insertion {
-            Some(ColumnInsertion { after_tokens, column }) => {
-                let (head, tail) = constraint_tokens.split_at(after_tokens.min(constraint_tokens.len()));
-                format!("{}{column}{}", self.text(head), self.text(tail))
-                    .trim()
-                    .to_owned()
-            }
-            None => self.text(constraint_tokens),
-        };
         // `NOT VALID` and `NOT ENFORCED` become flags, `ENFORCED` is skipped, and other attributes stay in the text.
         let (mut not_valid, mut not_enforced) = (false, false);
         loop {

@@ -8,7 +8,8 @@
 //! 2. The *undivided* statements run as written, in one transaction.
 //! 3. The *trailing* statements may commit after the rest.
 //!
-//! The option `as_written` forbids rewriting statements and running updates in batches.
+//! The option `as_written` forbids rewriting statements and running updates in batches. A `Source` is a statement of the
+//! script with its comments. The `Session` is the linter's, and a statement's `verdict` is its analysis.
 
 use super::online::{self, OnlineForm};
 use super::transactions::{Rejection, Scope, Source, Transaction};
@@ -40,46 +41,88 @@ pub fn divide(
     as_written: bool,
 ) -> Result<Vec<Placement>, Rejection> {
     let sources = &transaction.sources;
-    let mut placements: Vec<Placement> = sources.iter().map(|_| Placement::default()).collect();
+    // The author's own transaction is never divided.
     if transaction.scope == Scope::Explicit {
-        return Ok(placements);
+        return Ok(sources.iter().map(|_| Placement::default()).collect());
     }
-    let may_batch = !as_written && transaction.scope == Scope::Implicit;
-    // The leading statements are those before `undivided_start`, and the trailing ones start at `undivided_end`.
-    let (mut undivided_start, mut undivided_end) = (0, 0);
-    let mut leading_locks = BTreeMap::new();
-    session.start_step(false);
-    for (at, source) in sources.iter().enumerate() {
-        let (statement, earlier, later) = (&source.statement, &sources[..at], &sources[at + 1..]);
-        let analyzed = session.analyze(statement.clone(), &source.comments, &catalog);
-        let rewritten_form = rewritten(&analyzed, &catalog).filter(|_| !as_written);
-        let mut candidate = Candidate::new(statement, rewritten_form, later, &catalog);
-        let earlier_are_leading = at == undivided_start;
-        if earlier_are_leading && may_batch && is_batch_candidate(&statement.kind) {
-            candidate.try_batches(statement, earlier, later, &catalog)?;
+    let mut division = Division {
+        sources,
+        as_written,
+        // Updates are not batched inside a `BEGIN` that a migration tool generated.
+        may_batch: !as_written && transaction.scope == Scope::Implicit,
+        placements: Vec::new(),
+        undivided: 0..0,
+        leading_locks: BTreeMap::new(),
+    };
+    // Analyze the statements as if each ran alone, which is when the linter offers its fixes.
+    let in_transaction = false;
+    session.start_step(in_transaction);
+    for source in sources {
+        let analyzed = session.analyze(source.statement.clone(), &source.comments, &catalog);
+        division.place_next(&analyzed, &catalog)?;
+        super::steps::advance(&mut catalog, &source.statement.kind);
+    }
+    Ok(division.finish())
+}
+
+/// Finds the three parts of a transaction, one statement at a time.
+struct Division<'a> {
+    sources: &'a [Source],
+    as_written: bool,
+    may_batch: bool,
+    /// For each statement so far, how it runs unless it turns out to be undivided.
+    placements: Vec<Placement>,
+    /// The positions of the undivided statements. The leading ones precede `start`, and the trailing ones follow.
+    undivided: Range<usize>,
+    /// The table locks of the leading statements.
+    leading_locks: BTreeMap<Name, LockMode>,
+}
+
+impl Division<'_> {
+    /// Places the next statement, whose analysis is `analyzed`. `catalog` is the schema before that statement.
+    fn place_next(&mut self, analyzed: &AnalyzedStatement, catalog: &Catalog) -> Result<(), Rejection> {
+        let (sources, at) = (self.sources, self.placements.len());
+        let (statement, earlier, later) = (&sources[at].statement, &sources[..at], &sources[at + 1..]);
+        let earlier_are_leading = at == self.undivided.start;
+
+        let rewritten_form = rewritten(analyzed, catalog).filter(|_| !self.as_written);
+        let mut candidate = Candidate::new(statement, rewritten_form, later, catalog);
+        if earlier_are_leading {
+            // Batches commit, so all earlier statements must be able to commit too.
+            if self.may_batch && is_batch_candidate(&statement.kind) {
+                candidate.try_batches(statement, earlier, later, catalog)?;
+            }
+        } else if !self.as_written {
+            let first_not_leading = &sources[self.undivided.start].statement;
+            candidate.note = overwritten_default_note(first_not_leading, statement);
         }
-        if !earlier_are_leading && !as_written {
-            candidate.note = overwritten_default_note(&sources[undivided_start].statement, statement);
-        }
+
         if earlier_are_leading && candidate.may_commit_early {
-            undivided_start += 1;
-            hold_locks(&mut leading_locks, &analyzed, &catalog);
-        } else if !separable::may_commit_late(statement, earlier, &catalog) {
-            undivided_end = at + 1;
+            self.undivided.start += 1;
+            hold_locks(&mut self.leading_locks, analyzed, catalog);
+        } else if !separable::may_commit_late(statement, earlier, catalog) {
+            // The statement cannot trail, so neither can those before it.
+            self.undivided.end = at + 1;
         }
-        placements[at].online = candidate.form;
-        placements[at].note = candidate.note;
-        super::steps::advance(&mut catalog, &statement.kind);
+        self.placements.push(Placement {
+            online: candidate.form,
+            relock: BTreeMap::new(),
+            note: candidate.note,
+        });
+        Ok(())
     }
-    if undivided_start < undivided_end {
-        keep_together(
-            &mut placements,
-            sources,
-            undivided_start..undivided_end,
-            leading_locks,
-        );
+
+    fn finish(mut self) -> Vec<Placement> {
+        if !self.undivided.is_empty() {
+            keep_together(
+                &mut self.placements,
+                self.sources,
+                self.undivided,
+                self.leading_locks,
+            );
+        }
+        self.placements
     }
-    Ok(placements)
 }
 
 /// How a statement runs unless it must stay in a transaction with others.
@@ -97,6 +140,7 @@ impl Candidate {
         catalog: &Catalog,
     ) -> Candidate {
         let form = rewritten_form.or_else(|| online::standalone(statement, later, catalog));
+        // The final write to Alembic's version table does not count as a change.
         let is_last_change = later
             .iter()
             .all(|later| effects::is_version_update(&later.statement.kind));
@@ -192,7 +236,11 @@ fn hold_locks(held: &mut BTreeMap<Name, LockMode>, analyzed: &AnalyzedStatement,
         let Some(table) = catalog.table(name) else {
             continue;
         };
-        if table.kind == Kind::Table && !table.parents.iter().any(|parent| locks.get(parent) >= Some(mode)) {
+        let is_covered_by_parent = table
+            .parents
+            .iter()
+            .any(|parent| locks.get(parent).is_some_and(|parent_mode| parent_mode >= mode));
+        if table.kind == Kind::Table && !is_covered_by_parent {
             let strongest = held.entry(name.clone()).or_insert(*mode);
             *strongest = (*mode).max(*strongest);
         }

@@ -69,10 +69,12 @@ pub fn is_version_update(kind: &StatementKind) -> bool {
     )
 }
 
-/// Returns whether the statement may change the schema in a way that the catalog does not follow.
+/// Returns whether the statement may change the schema in a way that the catalog, the planner's model of the schema,
+/// does not follow.
 pub fn is_opaque(kind: &StatementKind) -> bool {
     match kind {
         StatementKind::Opaque { .. } | StatementKind::RollbackTo(_) => true,
+        // Only built-in functions have a `function_kind`.
         StatementKind::Query { calls, .. } => calls.iter().any(|call| function_kind(call).is_none()),
         _ => false,
     }
@@ -97,21 +99,28 @@ const SESSION_WORDS: [&str; 12] = [
 /// Returns whether `later` may depend on session state that `statement` creates, other than a plain `SET`.
 pub fn shares_session_state(statement: &Statement, later: &Statement, catalog: &Catalog) -> bool {
     let (words, later_words) = (Words::of(statement), Words::of(later));
-    if later_words.has_any(&["currval", "lastval"])
-        && !matches!(later.kind, StatementKind::CreateFunction { .. })
-    {
+    // Any statement but `SET` may have advanced the sequence. Defining a function does not run its body.
+    let reads_sequence_state = later_words.has_any(&["currval", "lastval"])
+        && !matches!(later.kind, StatementKind::CreateFunction { .. });
+    if reads_sequence_state {
         return !matches!(statement.kind, StatementKind::Set { .. });
     }
     match &statement.kind {
+        // Later steps repeat each setting, but repeating the seed would restart the sequence of random numbers.
         StatementKind::Set { name, .. } => name == "seed",
         StatementKind::CreateTable {
             table,
             temporary: true,
             ..
-        } => !words.has("on commit drop") && (later_words.has(&table.name) || is_opaque(&later.kind)),
+        } => {
+            let outlives_transaction = !words.has("on commit drop");
+            let may_be_used_later = later_words.has(&table.name) || is_opaque(&later.kind);
+            outlives_transaction && may_be_used_later
+        }
         // The catalog does not have the functions that this script creates.
         StatementKind::CreateFunction { name, .. } => {
-            is_opaque(&later.kind) && words.has_any(&SESSION_WORDS) && later_words.has(&name.name)
+            let may_be_called_later = is_opaque(&later.kind) && later_words.has(&name.name);
+            may_be_called_later && words.has_any(&SESSION_WORDS)
         }
         StatementKind::Opaque { .. }
         | StatementKind::Query { .. }
@@ -130,6 +139,7 @@ pub fn shares_session_state(statement: &Statement, later: &Statement, catalog: &
     }
 }
 
+/// Returns whether one of `words` names a known function whose body has all words of a phrase in `SESSION_WORDS`.
 fn calls_function_with_session_state(words: &Words, catalog: &Catalog) -> bool {
     let mut called = words.0.split(' ').filter_map(|word| catalog.functions.get(word));
     called.any(|function| {
@@ -139,7 +149,8 @@ fn calls_function_with_session_state(words: &Words, catalog: &Catalog) -> bool {
     })
 }
 
-/// Returns whether `SET` occurs more often than other commands account for.
+/// Guesses whether a code block contains a `SET` command: the word occurs more often than `UPDATE ... SET` and clauses
+/// such as `SET DEFAULT` account for.
 fn has_set_command(words: &Words) -> bool {
     let count = |phrase: &str| words.0.matches(phrase).count();
     let other_uses = [
@@ -161,6 +172,7 @@ pub fn is_temporary(words: &Words) -> bool {
 
 /// Returns whether `later` removes a column or rows that `copy` may have copied.
 pub fn removes_source(copy: &Statement, later: &StatementKind) -> bool {
+    // The table that receives the rows, if it is known. Removing its rows loses no source.
     let target = match &copy.kind {
         StatementKind::Update { table, .. }
         | StatementKind::Insert {
@@ -174,6 +186,7 @@ pub fn removes_source(copy: &Statement, later: &StatementKind) -> bool {
             ..
         } => Some(table),
         StatementKind::With { .. } | StatementKind::Opaque { .. } => None,
+        // Other statements copy no rows.
         _ => return false,
     };
     let words = Words::of(copy);
@@ -201,6 +214,7 @@ pub fn removes_source(copy: &Statement, later: &StatementKind) -> bool {
 fn reads_column(statement: &Statement, words: &Words, column: &str) -> bool {
     match update_parts(&statement.sql) {
         Some(update) if update.columns.iter().any(|target| target == column) => {
+            // These are the names in the SET and WHERE clauses, where the assignment accounts for one occurrence.
             let names = &update.combined_expr.names;
             names.iter().filter(|name| *name == column).count() > 1
         }

@@ -26,6 +26,7 @@ const TRIGGERS_ARE_SUPPRESSED: &str = "(CASE pg_catalog.current_setting('session
 /// The steps that replace one statement.
 pub struct OnlineForm {
     pub parts: Vec<Part>,
+    /// Whether the parts are other statements than the original.
     pub rewritten: bool,
     /// Why the statement does not share a transaction with its neighbors.
     pub reason: &'static str,
@@ -39,6 +40,7 @@ pub struct Part {
     pub purpose: Purpose,
 }
 
+/// The role of a part, where that changes how its step runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     General,
@@ -52,7 +54,8 @@ pub enum Purpose {
     AttachIndexes,
 }
 
-fn parts(sql: &str, purpose: Purpose) -> Vec<Part> {
+/// Makes one part of each statement in `sql`.
+fn parse_parts(sql: &str, purpose: Purpose) -> Vec<Part> {
     let statements = script(sql).statements.into_iter();
     statements
         .map(|statement| Part {
@@ -63,6 +66,7 @@ fn parts(sql: &str, purpose: Purpose) -> Vec<Part> {
         .collect()
 }
 
+/// Returns a form whose only part is the statement itself.
 fn unchanged(statement: &Statement, batches: Option<Class>, reason: &'static str) -> OnlineForm {
     let part = Part {
         statement: statement.clone(),
@@ -122,7 +126,7 @@ pub fn fixed(analyzed: &AnalyzedStatement) -> Option<OnlineForm> {
     {
         return None;
     }
-    let parts = parts(&fix.join("\n"), Purpose::General);
+    let parts = parse_parts(&fix.join("\n"), Purpose::General);
     is_revertible(&parts).then_some(OnlineForm {
         parts,
         rewritten: true,
@@ -130,21 +134,32 @@ pub fn fixed(analyzed: &AnalyzedStatement) -> Option<OnlineForm> {
     })
 }
 
-/// Rows can fail a validation or a unique index, so every part before the last of those must be revertible.
+/// Existing rows can fail a validation or a unique index, so every part before the last of those must be revertible.
 fn is_revertible(parts: &[Part]) -> bool {
-    let last_fallible = parts.iter().rposition(|part| match &part.statement.kind {
+    let Some(last_fallible) = parts
+        .iter()
+        .rposition(|part| checks_existing_rows(&part.statement.kind))
+    else {
+        return true;
+    };
+    parts[..last_fallible].iter().all(|part| {
+        let kind = &part.statement.kind;
+        // An index that is built concurrently is dropped without an undo statement.
+        matches!(kind, StatementKind::CreateIndex { .. }) || undo::undo_statement(kind).is_some()
+    })
+}
+
+fn checks_existing_rows(kind: &StatementKind) -> bool {
+    match kind {
         StatementKind::AlterTable { parts, .. } => parts
             .iter()
             .any(|part| matches!(part.action, TableAction::ValidateConstraint(_))),
         StatementKind::CreateIndex { unique, .. } => *unique,
         _ => false,
-    });
-    parts[..last_fallible.unwrap_or(0)]
-        .iter()
-        .map(|part| &part.statement.kind)
-        .all(|kind| matches!(kind, StatementKind::CreateIndex { .. }) || undo::undo_statement(kind).is_some())
+    }
 }
 
+/// Returns the safer SQL of the finding for `rule`, if the statement has that finding.
 fn suggestion<'a>(analyzed: &'a AnalyzedStatement, rule: &str) -> Option<&'a str> {
     let finding = analyzed
         .verdict
@@ -177,24 +192,27 @@ pub fn partitioned_index(analyzed: &AnalyzedStatement, catalog: &Catalog) -> Opt
     // The server would attach an existing index, and leave the new one as a duplicate.
     let may_have_index = |partition: &Name| {
         catalog.indexes_of(partition).any(|(_, other)| {
-            (&other.keys, other.unique, other.predicate.is_some()) == (keys, *unique, predicate.is_some())
-                && other
-                    .expressions
-                    .iter()
-                    .zip(expressions)
-                    .all(|(left, right)| left.calls == right.calls)
+            // The text of an expression or a predicate may differ from the server's, so it is compared only roughly.
+            let has_similar_expressions = other
+                .expressions
+                .iter()
+                .zip(expressions)
+                .all(|(left, right)| left.calls == right.calls);
+            let has_similar_predicate = other.predicate.is_some() == predicate.is_some();
+            other.keys == *keys && other.unique == *unique && has_similar_expressions && has_similar_predicate
         })
     };
     if !catalog.partitioned(&table) || catalog.descendants(&table).iter().any(may_have_index) {
         return None;
     }
-    let mut steps = parts(recipe, Purpose::PartitionIndex);
+    let mut steps = parse_parts(recipe, Purpose::PartitionIndex);
+    // Keep only the concurrent builds of the suggestion.
     steps.retain(|part| effects::is_non_transactional(&part.statement.kind));
     let kind = if *unique { "UNIQUE INDEX" } else { "INDEX" };
     let name = index
         .clone()
         .unwrap_or_else(|| catalog.index_name(&table, definition));
-    steps.extend(parts(
+    steps.extend(parse_parts(
         &format!("CREATE {kind} {} ON {table} {definition}", quote(&name)),
         Purpose::AttachIndexes,
     ));
@@ -226,7 +244,7 @@ pub fn volatile_default(analyzed: &AnalyzedStatement, catalog: &Catalog) -> Opti
         return None;
     }
     // The suggestion starts by adding the column, setting its default and filling it. The first two are merged here.
-    let mut recipe = parts(suggestion(analyzed, RULE_VOLATILE_DEFAULT)?, Purpose::General).into_iter();
+    let mut recipe = parse_parts(suggestion(analyzed, RULE_VOLATILE_DEFAULT)?, Purpose::General).into_iter();
     let (add, _set_default, fill) = (recipe.next()?, recipe.next()?, recipe.next()?.statement);
     let default = &column.default.as_ref()?.sql;
     let add = format!(
@@ -234,8 +252,9 @@ pub fn volatile_default(analyzed: &AnalyzedStatement, catalog: &Catalog) -> Opti
         add.statement.sql,
         quote(&column.name)
     );
-    let mut steps = parts(&add, Purpose::General);
+    let mut steps = parse_parts(&add, Purpose::General);
     steps.extend(fill_column(&fill, &table, catalog)?);
+    // The rest of the suggestion adds NOT NULL and the other constraints.
     steps.extend(recipe);
     Some(OnlineForm {
         parts: steps,
@@ -262,25 +281,32 @@ fn can_backfill(column: &Column, table: &Name, catalog: &Catalog) -> bool {
     !already_exists && !is_domain && !reacts_to_updates(table, catalog)
 }
 
-/// Runs `update` in batches, and then again for the rows whose key has changed meanwhile. Like a table rewrite, it fires
-/// no trigger. Only batches can suppress them.
+/// Returns two parts that run `update`: a first pass in batches, and a second one for the rows whose key has changed
+/// meanwhile. Like a table rewrite, they fire no trigger. Returns `None` if the update cannot run in batches.
 fn fill_column(update: &Statement, table: &Name, catalog: &Catalog) -> Option<[Part; 2]> {
-    let mut catalog = catalog.clone();
-    let triggers = std::mem::take(&mut catalog.triggers);
     let tree = catalog.inheritance_tree(table);
-    let suppress_triggers = triggers
+    let suppress_triggers = catalog
+        .triggers
         .iter()
         .any(|trigger| trigger.on_update && tree.contains(&trigger.table));
-    let mut class = classify::batches(update, &catalog).ok()??;
+
+    // The triggers will not fire, so they must not keep the update from being batched.
+    let mut without_triggers = catalog.clone();
+    without_triggers.triggers.clear();
+    let Ok(Some(mut class)) = classify::batches(update, &without_triggers) else {
+        return None;
+    };
     if suppress_triggers && let Class::Backfill { filter, .. } = &mut class {
         *filter = format!("{filter} AND {TRIGGERS_ARE_SUPPRESSED}");
     }
+
     let part = |batches: Option<Class>| Part {
         statement: update.clone(),
         batches,
         purpose: Purpose::FillColumn { suppress_triggers },
     };
     let first_pass = part(Some(class.clone()));
+    // The second pass is one statement, unless it must suppress triggers, which only batches can.
     let second_pass = part(suppress_triggers.then_some(class));
     Some([first_pass, second_pass])
 }
@@ -289,10 +315,10 @@ fn fill_column(update: &Statement, table: &Name, catalog: &Catalog) -> Option<[P
 fn reacts_to_updates(table: &Name, catalog: &Catalog) -> bool {
     let tree = catalog.inheritance_tree(table);
     tree.iter().filter_map(|table| catalog.table(table)).any(|table| {
-        table.fires_on_replica
-            || table.forces_row_security
-            || table.constraints.iter().any(|constraint| {
-                constraint.not_valid && !matches!(constraint.kind, ConstraintKind::ForeignKey { .. })
-            })
+        let has_unvalidated_check = table.constraints.iter().any(|constraint| {
+            constraint.not_valid && !matches!(constraint.kind, ConstraintKind::ForeignKey { .. })
+        });
+        // A trigger or rule that is enabled with ALWAYS or REPLICA cannot be suppressed.
+        table.fires_on_replica || table.forces_row_security || has_unvalidated_check
     })
 }

@@ -10,6 +10,9 @@
 //! 3. Trailing plain indexes, on which no result depends (`may_commit_late`).
 //!
 //! A `Source` is a statement of the script with its comments. A *version update* writes Alembic's version table.
+//!
+//! `Words` holds the words of a statement's text, for a conservative search. A table `is_new` if the same script
+//! creates it, so that no other session uses it yet. A statement is *opaque* if its text does not show its effects.
 
 use super::effects::{self, Words};
 use super::transactions::Source;
@@ -37,6 +40,7 @@ pub fn may_commit_early(statement: &Statement, later: &[Source], catalog: &Catal
         return false;
     }
     match &statement.kind {
+        // Each later step repeats a setting. That does not work for those of one transaction, or for the random seed.
         StatementKind::Set { name, local, .. } => {
             !local && name != "seed" && !name.starts_with("transaction_")
         }
@@ -46,6 +50,7 @@ pub fn may_commit_early(statement: &Statement, later: &[Source], catalog: &Catal
             inherits,
             ..
         } => {
+            // The new table must neither copy rows nor become part of a table that is in use.
             let is_new = |parent: &Name| catalog.is_new(&catalog.resolve(parent));
             !from_query && partition_of.iter().chain(inherits).all(is_new)
         }
@@ -54,6 +59,7 @@ pub fn may_commit_early(statement: &Statement, later: &[Source], catalog: &Catal
             parts,
             ..
         } => may_alter_early(parts, &words, later),
+        // Only a unique index affects which writes succeed.
         StatementKind::Drop {
             kind: DroppedKind::Index,
             names,
@@ -82,7 +88,9 @@ pub fn may_commit_early(statement: &Statement, later: &[Source], catalog: &Catal
         }
         | StatementKind::Comment { .. }
         | StatementKind::Analyze { .. } => true,
+        // Replacing a function would change what running applications do.
         StatementKind::CreateFunction { name, .. } => !catalog.functions.contains_key(&name.name),
+        // A query of constants, such as `SELECT 1`, has no effect.
         StatementKind::Query { reads, calls, .. } => {
             reads.is_empty() && calls.is_empty() && !words.has("into")
         }
@@ -116,6 +124,7 @@ fn may_alter_early(parts: &[TablePart], words: &Words, later: &[Source]) -> bool
     })
 }
 
+/// Returns whether the statement is known to write no rows of the application.
 fn changes_no_rows(statement: &Statement) -> bool {
     match &statement.kind {
         StatementKind::AlterTable { parts, .. } => !parts
@@ -131,8 +140,10 @@ fn changes_no_rows(statement: &Statement) -> bool {
     }
 }
 
+/// Returns whether a change of the default of `column` may commit before the `later` statements.
+///
 /// A row that gets the new default counts as inserted after the transaction. Later steps must therefore neither convert
-/// it nor change another default.
+/// it nor change another default. The statements that directly follow and share the default's step are exempt.
 fn may_change_default(column: &str, later: &[Source]) -> bool {
     let mut other_steps = later
         .iter()
@@ -178,6 +189,7 @@ pub fn overwritten_default<'a>(earlier: &'a Statement, update: &Statement) -> Op
     })
 }
 
+/// Returns whether the statement is an `UPDATE` whose whole condition is `column IS NULL`.
 pub fn updates_only_nulls(statement: &Statement, column: &str) -> bool {
     update_parts(&statement.sql).is_some_and(|update| {
         update
@@ -249,10 +261,11 @@ fn may_trail(kind: &StatementKind, catalog: &Catalog) -> bool {
                 key.as_ref()
                     .is_some_and(|key| catalog.column(&table, key).is_some())
             };
-            keys.iter().all(exists)
-                && index
-                    .as_ref()
-                    .is_none_or(|index| !catalog.is_relation(&table.in_same_schema(index.as_str())))
+            // The build must not be able to fail because of a missing column or a name that is in use.
+            let is_name_taken = index
+                .as_ref()
+                .is_some_and(|index| catalog.is_relation(&table.in_same_schema(index.as_str())));
+            keys.iter().all(exists) && !is_name_taken
         }
         kind => effects::is_version_update(kind),
     }

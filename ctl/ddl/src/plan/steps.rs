@@ -2,6 +2,11 @@
 //!
 //! Consecutive statements of a transaction that run as written share one step. A statement with an online form, which
 //! is an equivalent that blocks less, gets one step for each part of that form.
+//!
+//! A rollout is a schema change that runs one step at a time, each in a new database session. The `catalog` models the
+//! schema, and the linter's `session` analyzes each statement (its `verdict`). Both follow the statements as they are
+//! added. A `Source` is a statement with its comments, and a `Placement` says how it runs. A step's `atomicity` has the
+//! notes that explain to the user why it commits separately or stays together.
 
 use super::division::{self, Placement};
 use super::effects::{self, Words};
@@ -122,7 +127,7 @@ fn plan_file(
     }
 }
 
-/// Applies a statement to the catalog.
+/// Applies a statement to the catalog, which is outdated from then on if the effects are unknown, as with `DO`.
 pub(super) fn advance(catalog: &mut Catalog, kind: &StatementKind) {
     catalog.apply(kind);
     catalog.outdated |= effects::is_opaque(kind);
@@ -181,7 +186,8 @@ impl StepBuilder<'_> {
         )
     }
 
-    /// Adds the statements of a transaction according to their placements.
+    /// Adds the statements of a transaction according to their placements. `why_separate` explains why its first step
+    /// does not commit with the previous one.
     fn add_placed(
         &mut self,
         transaction: &Transaction,
@@ -197,16 +203,21 @@ impl StepBuilder<'_> {
             added.map_err(|reason| (source.statement.line, reason))?;
         }
         self.close_step();
+        // The commit ends any `SET LOCAL` of the search path.
         self.catalog.apply(&StatementKind::Commit);
         // The script's first step has no earlier transaction to be separate from.
-        let first_added = self.steps.get_mut(first_step).filter(|_| first_step > 0);
-        if let Some(step) = first_added.filter(|step| step.atomicity.is_empty()) {
+        if first_step > 0
+            && let Some(step) = self.steps.get_mut(first_step)
+            && step.atomicity.is_empty()
+        {
             step.atomicity.push(format!("commits separately: {why_separate}"));
         }
         Ok(())
     }
 
-    fn new_step(&mut self, line: usize, in_transaction: bool) -> Step {
+    /// Returns an empty step, and resets the state that belongs to the previous one. `in_transaction` is whether the
+    /// linter treats the statements as part of a transaction block.
+    fn start_step(&mut self, line: usize, in_transaction: bool) -> Step {
         self.session.start_step(in_transaction);
         self.settings_changed = false;
         Step {
@@ -223,7 +234,8 @@ impl StepBuilder<'_> {
         let statement = &source.statement;
         let is_setting = is_session_setting(&statement.kind);
         if is_setting && self.open_step.is_none() && placement.relock.is_empty() {
-            // The setting needs no step of its own, because each later step repeats it.
+            // The setting needs no step of its own, because each later step repeats it. The analysis is not needed, but
+            // the linter's session must learn of the setting.
             self.session
                 .analyze(statement.clone(), &source.comments, self.catalog);
             self.catalog.apply(&statement.kind);
@@ -239,10 +251,11 @@ impl StepBuilder<'_> {
     /// Adds a statement to the open step, or to a new one if none is open.
     fn add_to_open_step(&mut self, source: &Source, placement: Placement) -> Result<(), Unsupported> {
         let statement = &source.statement;
+        let in_transaction = true;
         let mut step = self
             .open_step
             .take()
-            .unwrap_or_else(|| self.new_step(statement.line, true));
+            .unwrap_or_else(|| self.start_step(statement.line, in_transaction));
         for (table, mode) in &placement.relock {
             self.relock(&mut step, table, *mode);
         }
@@ -262,10 +275,12 @@ impl StepBuilder<'_> {
         }
     }
 
+    /// Adds one step for each part of `form`.
     fn add_online(&mut self, source: &Source, form: OnlineForm) -> Result<(), Unsupported> {
         self.close_step();
         for (parts_before, part) in form.parts.into_iter().enumerate() {
-            let mut step = self.new_step(source.statement.line, false);
+            let in_transaction = false;
+            let mut step = self.start_step(source.statement.line, in_transaction);
             step.rewritten = form.rewritten;
             step.parts_before = parts_before;
             self.append(&mut step, &part.statement, source)?;
@@ -293,6 +308,8 @@ impl StepBuilder<'_> {
         let classification = classify::classify(&analyzed, self.catalog)?;
         step.class = classification.class;
         step.may_wait_for_locks &= classification.may_wait_for_locks;
+        self.settings_changed |= matches!(statement.kind, StatementKind::Set { .. });
+        // This needs the step and the catalog as they are before the statement.
         self.add_undo(step, statement);
         step.sql.push(classification.sql);
         self.add_analysis(step, statement, analyzed.verdict);
@@ -305,11 +322,14 @@ impl StepBuilder<'_> {
         let is_small_update = matches!(&statement.kind, StatementKind::Update { table, .. }
             if self.catalog.is_small(&self.catalog.resolve(table)));
         // The rollout sets a lock timeout itself, and a small table needs no batches.
+        let still_applies = |rule: &str| match rule {
+            RULE_MISSING_LOCK_TIMEOUT => false,
+            RULE_UNBATCHED_UPDATE => !is_small_update,
+            _ => true,
+        };
         let findings = analysis.findings.into_iter();
-        step.findings.extend(findings.filter(|finding| {
-            finding.rule != RULE_MISSING_LOCK_TIMEOUT
-                && !(is_small_update && finding.rule == RULE_UNBATCHED_UPDATE)
-        }));
+        step.findings
+            .extend(findings.filter(|finding| still_applies(finding.rule)));
         for (name, mode) in &analysis.locks {
             let lock = (name.to_string(), mode.to_string());
             if !step.locks.contains(&lock) {
@@ -321,19 +341,25 @@ impl StepBuilder<'_> {
         step.scans.extend(analysis.scans.iter().map(Name::display_name));
     }
 
-    /// Undo statements run in reverse order. One irreversible statement makes the whole step irreversible.
-    fn add_undo(&mut self, step: &mut Step, statement: &Statement) {
-        let is_undoable = step.sql.is_empty() || !step.undo.is_empty();
-        let is_setting = matches!(statement.kind, StatementKind::Set { .. });
-        self.settings_changed |= is_setting;
-        let undo = if is_setting || Words::of(statement).begin_with(&["set constraints"]) {
-            Some(NOTHING_TO_UNDO.to_owned())
-        } else {
-            undo::undo_in_step(&statement.kind, step, self.catalog).filter(|_| !self.settings_changed)
-        };
-        match undo {
-            Some(undo) if is_undoable => step.undo.insert(0, undo),
+    /// Undo statements run in reverse order. One irreversible statement makes the whole step irreversible, which an
+    /// empty `step.undo` expresses.
+    fn add_undo(&self, step: &mut Step, statement: &Statement) {
+        let is_reversible_so_far = step.sql.is_empty() || !step.undo.is_empty();
+        match self.undo_sql(step, statement) {
+            Some(undo) if is_reversible_so_far => step.undo.insert(0, undo),
             _ => step.undo.clear(),
+        }
+    }
+
+    /// Returns the SQL that reverts `statement`, or `None` if it is irreversible.
+    fn undo_sql(&self, step: &Step, statement: &Statement) -> Option<String> {
+        let is_setting = matches!(statement.kind, StatementKind::Set { .. });
+        if is_setting || Words::of(statement).begin_with(&["set constraints"]) {
+            Some(NOTHING_TO_UNDO.to_owned())
+        } else if self.settings_changed {
+            None
+        } else {
+            undo::undo_in_step(&statement.kind, step, self.catalog)
         }
     }
 }
@@ -354,6 +380,7 @@ fn adapt_to_purpose(step: &mut Step, purpose: Purpose) {
             step.undo = vec![NOTHING_TO_UNDO.to_owned()];
         }
         (Purpose::PartitionIndex, Class::CreateIndex { if_exists, .. }) => *if_exists = true,
+        // The partitions already have their indexes, so this statement builds nothing.
         (Purpose::AttachIndexes, _) => {
             step.findings
                 .retain(|finding| finding.rule != RULE_BLOCKING_INDEX_BUILD);

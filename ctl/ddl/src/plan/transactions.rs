@@ -1,6 +1,11 @@
 //! Reads a script as the sequence of transactions that its migration tool, or psql, would run.
 //!
-//! Each step has its own session, so a script whose transactions share anything but settings is rejected.
+//! The transactions become the steps of a rollout (a schema change that runs one step at a time). Each step has its own
+//! session, so a script whose transactions share anything but settings is rejected.
+//!
+//! The `CommitMode` says how statements outside the script's own `BEGIN` and `COMMIT` commit. With `Autocommit`, each
+//! commits separately. In the other modes they share one transaction, and `Forced` means that `--transaction` asked for
+//! that.
 
 use super::commit_mode::CommitMode;
 use super::effects::{self, Words};
@@ -57,8 +62,12 @@ pub fn read(
     catalog: &Catalog,
     options: &Options,
 ) -> Result<Vec<Transaction>, Vec<Rejection>> {
-    let check = |statement: &Statement| Some((statement.line, check_statement(statement, options).err()?));
-    let rejections: Vec<Rejection> = script.statements.iter().filter_map(check).collect();
+    let mut rejections: Vec<Rejection> = Vec::new();
+    for statement in &script.statements {
+        if let Err(reason) = check_statement(statement, options) {
+            rejections.push((statement.line, reason));
+        }
+    }
     if !rejections.is_empty() {
         return Err(rejections);
     }
@@ -79,6 +88,7 @@ fn cut(
     catalog: &Catalog,
 ) -> Result<Vec<Transaction>, Rejection> {
     let mut transactions = blocks(script, mode, block_scope)?;
+    // In these cases, the functions below compare the statements in pairs.
     if mode == CommitMode::Autocommit || transactions.len() > 1 {
         check_length(script)?;
     }
@@ -90,10 +100,10 @@ fn cut(
 }
 
 pub fn check_length(script: &Script) -> Result<(), Rejection> {
-    let excess = script.statements.get(MAX_STATEMENTS);
-    excess.map_or(Ok(()), |it| {
-        Err((it.line, Unsupported::TooManyStatements(MAX_STATEMENTS)))
-    })
+    match script.statements.get(MAX_STATEMENTS) {
+        Some(first_excess) => Err((first_excess.line, Unsupported::TooManyStatements(MAX_STATEMENTS))),
+        None => Ok(()),
+    }
 }
 
 /// Recognizes Alembic by its version table, and Django by the comment that frames each operation.
@@ -153,6 +163,7 @@ fn blocks(script: &Script, mode: CommitMode, block_scope: Scope) -> Result<Vec<T
             comments: comments.clone(),
         };
         let line = statement.line;
+        let in_transaction = mode.starts_in_transaction() || open_begin.is_some();
         match &statement.kind {
             StatementKind::Begin if mode == CommitMode::Forced || open_begin.is_some() => {
                 return Err((line, Unsupported::NestedBegin));
@@ -165,12 +176,13 @@ fn blocks(script: &Script, mode: CommitMode, block_scope: Scope) -> Result<Vec<T
                 sources.extend(isolation_level(statement).map(source));
             }
             StatementKind::Commit => {
-                open_begin.take().ok_or((line, Unsupported::MissingBegin))?;
+                if open_begin.is_none() {
+                    return Err((line, Unsupported::MissingBegin));
+                }
+                open_begin = None;
                 blocks.extend(take_block(block_scope, &mut sources));
             }
-            kind if effects::is_non_transactional(kind)
-                && (mode.starts_in_transaction() || open_begin.is_some()) =>
-            {
+            kind if effects::is_non_transactional(kind) && in_transaction => {
                 return Err((line, Unsupported::InTransaction));
             }
             // The rollout controls the timeouts itself.
@@ -227,23 +239,27 @@ fn commit_each_statement(blocks: Vec<Transaction>, catalog: &Catalog) -> Result<
         {
             return Err((source.statement.line, Unsupported::OutsideTransaction));
         }
+        // A run is a sequence of statements that could share a transaction, or one statement that cannot be in any.
         let transactional = |source: &Source| !effects::is_non_transactional(&source.statement.kind);
         for run in block
             .sources
             .chunk_by(|left, right| transactional(left) && transactional(right))
         {
-            let length = if has_dependency(run, catalog) {
-                run.len()
+            if has_dependency(run, catalog) {
+                transactions.push(implicit_transaction(run));
             } else {
-                1
-            };
-            transactions.extend(run.chunks(length).map(|sources| Transaction {
-                scope: Scope::Implicit,
-                sources: sources.to_vec(),
-            }));
+                transactions.extend(run.chunks(1).map(implicit_transaction));
+            }
         }
     }
     Ok(transactions)
+}
+
+fn implicit_transaction(sources: &[Source]) -> Transaction {
+    Transaction {
+        scope: Scope::Implicit,
+        sources: sources.to_vec(),
+    }
 }
 
 /// Returns whether an automatic commit would separate one of `sources` from a later one that needs it.
@@ -255,7 +271,9 @@ fn has_dependency(sources: &[Source], catalog: &Catalog) -> bool {
     })
 }
 
-/// Returns why `later` must share a step with `source`. Copied rows count only if the author has not placed a commit.
+/// Returns why `later` must share a step with `source`: it uses session state that `source` creates, such as a
+/// temporary table, or it removes data that `source` copies. Copied rows count only if the author has not placed a
+/// commit.
 fn dependency(source: &Source, later: &Source, catalog: &Catalog, commit: Commit) -> Option<Unsupported> {
     let (source, later) = (&source.statement, &later.statement);
     if effects::shares_session_state(source, later, catalog) {
@@ -276,21 +294,30 @@ fn check_boundaries(
             (CommitMode::Autocommit, Scope::Implicit) => Commit::Automatic,
             _ => Commit::Written,
         };
-        let mut has_setting = false;
-        for source in &transaction.sources {
-            let kind = &source.statement.kind;
-            has_setting |= matches!(kind, StatementKind::Set { local: false, .. });
-            for later in transactions[at + 1..].iter().flat_map(|later| &later.sources) {
-                // Later steps would repeat a setting that was rolled back.
-                if has_setting && matches!(kind, StatementKind::RollbackTo(_)) {
-                    return Err((
-                        source.statement.line,
-                        Unsupported::SessionState(later.statement.line),
-                    ));
-                }
-                if let Some(reason) = dependency(source, later, catalog, commit) {
-                    return Err((source.statement.line, reason));
-                }
+        check_commit(transaction, commit, &transactions[at + 1..], catalog)?;
+    }
+    Ok(())
+}
+
+/// Rejects the first statement of `transaction` whose effect would not reach the `later_transactions` as it should.
+fn check_commit(
+    transaction: &Transaction,
+    commit: Commit,
+    later_transactions: &[Transaction],
+    catalog: &Catalog,
+) -> Result<(), Rejection> {
+    let mut has_setting = false;
+    for source in &transaction.sources {
+        let (line, kind) = (source.statement.line, &source.statement.kind);
+        has_setting |= matches!(kind, StatementKind::Set { local: false, .. });
+        // Later steps would repeat a setting that was rolled back.
+        let may_roll_back_setting = has_setting && matches!(kind, StatementKind::RollbackTo(_));
+        for later in later_transactions.iter().flat_map(|later| &later.sources) {
+            if may_roll_back_setting {
+                return Err((line, Unsupported::SessionState(later.statement.line)));
+            }
+            if let Some(reason) = dependency(source, later, catalog, commit) {
+                return Err((line, reason));
             }
         }
     }

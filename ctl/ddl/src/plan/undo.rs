@@ -37,6 +37,7 @@ fn undo_actions(table: &Name, parts: &[TablePart], step: &Step, catalog: &Catalo
     let drop_column = |column: &str| alter(format!("DROP COLUMN {}", quote(column)));
     let actions: Vec<&TableAction> = parts.iter().map(|part| &part.action).collect();
     match actions.as_slice() {
+        // Dropping a new column also removes its default.
         [
             TableAction::AddColumn {
                 column,
@@ -44,6 +45,7 @@ fn undo_actions(table: &Name, parts: &[TablePart], step: &Step, catalog: &Catalo
             },
             TableAction::SetDefault(name),
         ] if column.name == *name => Some(drop_column(name)),
+        // An earlier statement of this step has added the column, so the undo drops it anyway.
         [TableAction::SetDefault(column) | TableAction::DropDefault(column)]
             if step.undo.contains(&drop_column(column)) =>
         {
@@ -52,6 +54,7 @@ fn undo_actions(table: &Name, parts: &[TablePart], step: &Step, catalog: &Catalo
         // The remaining cases are the later parts of an online form, whose earlier parts are known.
         _ if step.parts_before == 0 => None,
         [TableAction::SetNotNull(column)] => {
+            // DROP NOT NULL recurses, and would also remove a NOT NULL that a child table had before.
             let is_nullable = |child: &Name| {
                 catalog
                     .table(child)
@@ -152,18 +155,12 @@ fn undo_subcommand(part: &TablePart) -> Option<String> {
         } => format!("DROP COLUMN {}", quote(&column.name)),
         TableAction::AddConstraint(constraint) => {
             // With USING INDEX, the constraint takes over an existing index, and dropping it would drop that index too.
-            let existing_index = match &constraint.kind {
-                ConstraintKind::Unique {
-                    index: existing_index,
-                    ..
-                }
-                | ConstraintKind::PrimaryKey {
-                    index: existing_index,
-                    ..
-                } => existing_index.is_some(),
-                _ => false,
-            };
-            let name = constraint.name.as_ref().filter(|_| !existing_index)?;
+            if let ConstraintKind::Unique { index: Some(_), .. }
+            | ConstraintKind::PrimaryKey { index: Some(_), .. } = constraint.kind
+            {
+                return None;
+            }
+            let name = constraint.name.as_ref()?;
             format!("DROP CONSTRAINT {}", quote(name))
         }
         TableAction::RenameColumn { from, to } => {

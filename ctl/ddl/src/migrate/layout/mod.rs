@@ -41,7 +41,18 @@ fn is_numbered(path: &str) -> bool {
     file_name(path).starts_with(|c: char| c.is_ascii_digit())
 }
 
+/// Returns the stand-in for a file that cannot be read.
+fn empty_file(path: &str) -> File {
+    File {
+        name: path.to_owned(),
+        text: String::new(),
+        checksum: super::checksum(""),
+        tool_checksum: None,
+    }
+}
+
 impl Tree {
+    /// Returns whether the file's content matters: it is SQL, a tool's metadata, or a migration by its name.
     #[must_use]
     pub fn needs_content(path: &str) -> bool {
         let name = file_name(path);
@@ -92,6 +103,7 @@ impl Tree {
             return Ok(tool);
         }
         let is_flyway = |path: &str| flyway::is_migration(path) && is_sql(path);
+        // The tools with numbered file names read only the top level, so only a Flyway file there conflicts with them.
         match numbered::detect(self, is_in_use)? {
             Some(tool) if self.paths().any(|path| !path.contains('/') && is_flyway(path)) => {
                 Err(Error::AmbiguousTool(tool, Tool::Flyway))
@@ -126,6 +138,7 @@ impl Tree {
             Tool::None => plain::read(self, &mut directory),
         }
         directory.refuse_duplicates();
+        // The remaining SQL files are down migrations, or files that the tool ignores.
         let migrations = directory.migrations.iter().map(|it| it.file.name.as_str());
         let classified = BTreeSet::from_iter(migrations.chain(directory.other_files()));
         let others = self
@@ -133,46 +146,49 @@ impl Tree {
             .filter(|path| is_sql(path) && !classified.contains(path));
         let (down, ignored) = others.map(str::to_owned).partition(|path| self.is_down(path));
         (directory.down, directory.ignored) = (down, ignored);
-        match directory.migrations.len() + directory.repeatable.len() + directory.obstacles.len() {
-            0 => Err(Error::NoMigrations(tool)),
-            _ => Ok(directory),
+        if directory.migrations.is_empty()
+            && directory.repeatable.is_empty()
+            && directory.obstacles.is_empty()
+        {
+            return Err(Error::NoMigrations(tool));
         }
+        Ok(directory)
     }
 
-    /// Returns the migration at `path`, for which `up` selects what the tool runs.
+    /// Returns the migration at `path`. `select_up` gets the file's text and returns what the tool runs of it, or `None`
+    /// to leave that to the file's name and comments. A file that cannot be read or run gets an objection.
     fn migration(
         &self,
         tool: Tool,
         version: String,
         path: &str,
-        up: impl FnOnce(&str) -> Result<Option<UpSection>, Objection>,
+        select_up: impl FnOnce(&str) -> Result<Option<UpSection>, Objection>,
     ) -> Migration {
-        let unread = |objection| {
-            let file = File {
-                name: path.to_owned(),
-                text: String::new(),
-                checksum: super::checksum(""),
-                tool_checksum: None,
-            };
-            (file, Err(objection))
-        };
-        let (file, up) = match self.files.get(path).map(|bytes| File::new(path, bytes, tool)) {
-            Some(Ok(file)) => {
-                let up = up(&file.text);
-                (file, up)
+        let (file, selected) = match self.read_file(tool, path) {
+            Ok(file) => {
+                let selected = select_up(&file.text);
+                (file, selected)
             }
-            Some(Err(error)) => unread(Objection::Unreadable {
-                line: error.line(),
-                reason: error.to_string(),
-            }),
-            None => unread(Objection::Missing),
+            Err(objection) => (empty_file(path), Err(objection)),
+        };
+        let (up, objection) = match selected {
+            Ok(up) => (up, None),
+            Err(objection) => (None, Some(objection)),
         };
         Migration {
             version,
             file,
-            objection: up.clone().err(),
-            up: up.ok().flatten(),
+            objection,
+            up,
         }
+    }
+
+    fn read_file(&self, tool: Tool, path: &str) -> Result<File, Objection> {
+        let bytes = self.files.get(path).ok_or(Objection::Missing)?;
+        File::new(path, bytes, tool).map_err(|error| Objection::Unreadable {
+            line: error.line(),
+            reason: error.to_string(),
+        })
     }
 }
 
@@ -240,6 +256,7 @@ impl Directory {
         }
         for (name, objection) in objections {
             let applies = match objection {
+                // Flyway runs a baseline migration only on a new database.
                 Objection::Baseline => is_new,
                 // The objection is void if the directory has been applied with such files before.
                 Objection::Unlike => !recorded.iter().any(|other| plain::is_alike(name, other)),

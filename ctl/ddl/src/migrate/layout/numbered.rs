@@ -32,6 +32,8 @@ fn markers(tool: Tool) -> Option<Markers> {
     }
 }
 
+/// Finds the tool. goose and dbmate show in their markers. The file names of golang-migrate and sqlx can look the same,
+/// so `is_in_use`, which says whether the database has a tool's version table, decides between them if it can.
 pub(super) fn detect(tree: &Tree, is_in_use: impl Fn(Tool) -> bool) -> Result<Option<Tool>, Error> {
     if let Some(marked) = only_match([Tool::Goose, Tool::Dbmate], |tool| fits(tree, tool))? {
         return Ok(Some(marked));
@@ -46,6 +48,7 @@ pub(super) fn detect(tree: &Tree, is_in_use: impl Fn(Tool) -> bool) -> Result<Op
     Ok(fits(tree, Tool::GolangMigrate).then_some(Tool::GolangMigrate))
 }
 
+/// Returns the one of two tools that passes `test`. Fails if both do.
 fn only_match([first, second]: [Tool; 2], test: impl Fn(Tool) -> bool) -> Result<Option<Tool>, Error> {
     match (test(first), test(second)) {
         (true, true) => Err(Error::AmbiguousTool(first, second)),
@@ -82,7 +85,11 @@ pub(super) fn version(tool: Tool, name: &str) -> Option<String> {
     let number: i64 = digits.parse().ok()?;
     let is_up_migration = match tool {
         Tool::GolangMigrate => stem.strip_suffix(".up").is_some(),
-        Tool::Goose => number > 0 && (extension == "sql" || (extension == "go" && !stem.ends_with("_test"))),
+        Tool::Goose => {
+            let is_go_program = extension == "go" && !stem.ends_with("_test");
+            number > 0 && (extension == "sql" || is_go_program)
+        }
+        // This leaves sqlx.
         _ => extension == "sql" && stem.strip_suffix(".down").is_none(),
     };
     (stem.starts_with('_') && is_up_migration).then(|| number.to_string())
@@ -93,6 +100,7 @@ pub(super) fn read(tree: &Tree, directory: &mut Directory) {
     for path in tree.paths().filter(|path| !path.contains('/')) {
         match version(tool, path) {
             Some(version) => {
+                // golang-migrate runs a file as SQL whatever its extension.
                 let up = |text: &str| match is_sql(path) || tool == Tool::GolangMigrate {
                     true => up_section(tool, text).map(Some),
                     false => Err(Objection::Program),
@@ -116,6 +124,7 @@ pub(super) fn read(tree: &Tree, directory: &mut Directory) {
     }
 }
 
+/// Returns what the tool runs of a file. The down section is replaced with spaces, which preserves all offsets.
 fn up_section(tool: Tool, text: &str) -> Result<UpSection, Objection> {
     let Some(markers) = markers(tool) else {
         return Ok(UpSection::whole(text, wrapping(tool, text)));
@@ -123,6 +132,7 @@ fn up_section(tool: Tool, text: &str) -> Result<UpSection, Objection> {
     if let Some(at) = lines(text).position(|line| is_unknown_annotation(tool, line)) {
         return Err(Objection::UnknownAnnotation(at + 1));
     }
+    // With this annotation, goose substitutes environment variables.
     if has_marker(text, "+goose ENVSUB ON") {
         return Err(Objection::Placeholder("ENVSUB".to_owned()));
     }

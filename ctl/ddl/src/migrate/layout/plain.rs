@@ -4,6 +4,9 @@
 //! The directory may still be meant for another tool, such as tern, yoyo, Liquibase or graphile-migrate. If a file
 //! shows that its tool would do something else, it gets an `Objection`, which keeps pgctl from running it. The `model`
 //! is the directory's most typical file, with which the others are compared.
+//!
+//! A *down section* is the part of a file that reverts the migration, and a *down marker* is the comment that starts
+//! it. A *placeholder* is text that the tool would replace before it runs the file.
 
 use super::{Directory, Objection, Tree, file_name, flyway, is_numbered, is_sql};
 use crate::migrate::{Error, Tool};
@@ -25,12 +28,17 @@ const DOWN_COMMENTS: [&str; 5] = [
 ];
 const GRAPHILE_HEADER: &str = "! hash:";
 
-/// Returns whether the same rule about subdirectories and numbers would select both files.
+/// Returns whether two files are named and placed alike, so that a tool that runs one probably runs the other too.
 pub(super) fn is_alike(left: &str, right: &str) -> bool {
-    left.contains('/') == right.contains('/')
-        && (left.contains('/') || is_numbered(left) == is_numbered(right))
+    let is_in_subdirectory = |path: &str| path.contains('/');
+    match (is_in_subdirectory(left), is_in_subdirectory(right)) {
+        (true, true) => true,
+        (false, false) => is_numbered(left) == is_numbered(right),
+        _ => false,
+    }
 }
 
+/// Orders two paths by their first differing component, in which numbers sort by value.
 fn compare_paths(left: &str, right: &str) -> Ordering {
     let mut parts = left.split('/').zip(right.split('/'));
     parts
@@ -38,6 +46,8 @@ fn compare_paths(left: &str, right: &str) -> Ordering {
         .map_or(left.cmp(right), |(left, right)| order(left, right))
 }
 
+/// Adds the files of `tree` to `directory`, with their objections. `other_tables` gets the tables in which the tools
+/// that the files point to would record their runs.
 pub(super) fn read(tree: &Tree, directory: &mut Directory) {
     let mut paths = Vec::from_iter(tree.paths().filter(|path| is_sql(path) && !tree.is_down(path)));
     paths.sort_by(|left, right| compare_paths(left, right));
@@ -51,19 +61,15 @@ pub(super) fn read(tree: &Tree, directory: &mut Directory) {
     if model.is_some_and(|model| is_graphile(tree, model)) {
         directory.other_tables.push("graphile_migrate.migrations");
     }
-    let is_tern = tree.files.contains_key("tern.conf");
+
+    let conventions = Conventions {
+        // A Sqitch plan selects its files explicitly, so they need not look alike.
+        model: if is_sqitch { None } else { model },
+        is_tern: tree.files.contains_key("tern.conf"),
+    };
     for (at, path) in paths.iter().enumerate() {
-        let up = |text: &str| {
-            if flyway::is_callback(path) {
-                Err(Objection::Callback)
-            } else if !is_sqitch && model.is_some_and(|model| !is_alike(model, path)) {
-                Err(Objection::Unlike)
-            } else if depends_on_later(text, &paths[at..]) {
-                Err(Objection::OtherOrder)
-            } else {
-                check_text(text, is_tern).map(|()| None)
-            }
-        };
+        // The up section is `None`, which leaves it to the file's comments what runs.
+        let up = |text: &str| conventions.check(path, text, &paths[at..]).map(|()| None);
         directory
             .migrations
             .push(tree.migration(Tool::None, (*path).to_owned(), path, up));
@@ -72,6 +78,34 @@ pub(super) fn read(tree: &Tree, directory: &mut Directory) {
         if let Some(objection) = program_objection(path, model) {
             directory.obstacles.push((path.to_owned(), objection));
         }
+    }
+}
+
+/// What the directory as a whole shows about its tool.
+struct Conventions<'p> {
+    /// The file that all migrations must resemble, if any.
+    model: Option<&'p str>,
+    is_tern: bool,
+}
+
+impl Conventions<'_> {
+    /// Fails if the tool would treat an SQL file differently. `remaining` lists this file and those that follow it.
+    fn check(&self, path: &str, text: &str, remaining: &[&str]) -> Result<(), Objection> {
+        if flyway::is_callback(path) {
+            return Err(Objection::Callback);
+        }
+        if self.model.is_some_and(|model| !is_alike(model, path)) {
+            return Err(Objection::Unlike);
+        }
+        if depends_on_later(text, remaining) {
+            return Err(Objection::OtherOrder);
+        }
+        let templating = if self.is_tern {
+            Some(Templating::Tern)
+        } else {
+            Templating::detect(text)
+        };
+        check_text(text, templating)
     }
 }
 
@@ -88,6 +122,7 @@ fn sqitch_changes<'p>(tree: &Tree, paths: &[&'p str]) -> Option<Vec<&'p str>> {
     if changes.is_empty() {
         return None;
     }
+    // The scripts in `verify` only test a change.
     changes.retain(|path| !path.split('/').any(|part| part == "verify"));
     changes.sort_by_key(|path| position(path));
     Some(changes)
@@ -152,21 +187,24 @@ fn depends_on_later(text: &str, later: &[&str]) -> bool {
 }
 
 /// Fails unless the planner would run what any tool with the file's markers runs.
-fn check_text(text: &str, is_tern: bool) -> Result<(), Objection> {
+fn check_text(text: &str, templating: Option<Templating>) -> Result<(), Objection> {
     check_changesets(text).map_err(Objection::Changeset)?;
+    // `down_lines` are the lines of the down markers that pgctl recognizes.
     let (up, down_lines) = strip_down_sections(text);
     let statements = split(&up);
     for (number, comment) in comments(text) {
         let is_ambiguous = if down_lines.contains(&number) {
+            // pgctl would skip what follows, although the comment may be no marker.
             may_be_prose(&comment, text)
         } else {
+            // pgctl would run what follows, although the comment may be a marker.
             resembles_down_marker(&comment) && statements.iter().any(|it| it.line > number)
         };
         if is_ambiguous {
             return Err(Objection::DownMarker(number));
         }
     }
-    let Some(templating) = Templating::detect(text, is_tern) else {
+    let Some(templating) = templating else {
         return Ok(());
     };
     match statements
@@ -190,8 +228,9 @@ fn may_be_prose(marker: &str, text: &str) -> bool {
 
 fn resembles_down_marker(comment: &str) -> bool {
     let letters = letters_of(comment);
-    DOWN_COMMENTS.iter().any(|it| letters.starts_with(it))
-        && (comment.contains('@') || !letters.starts_with("undo"))
+    // "Undo" is also an ordinary word. The marker of MyBatis is `//@UNDO`.
+    let is_plain_undo = letters.starts_with("undo") && !comment.contains('@');
+    DOWN_COMMENTS.iter().any(|it| letters.starts_with(it)) && !is_plain_undo
 }
 
 /// The syntax of the placeholders that a file's tool replaces.
@@ -204,8 +243,9 @@ enum Templating {
 }
 
 impl Templating {
-    fn detect(text: &str, is_tern: bool) -> Option<Templating> {
-        if is_tern || has_comment(text, "create above / drop below") {
+    /// Recognizes the tool by its comments. MyBatis starts its own with `-- //`.
+    fn detect(text: &str) -> Option<Templating> {
+        if has_comment(text, "create above / drop below") {
             Some(Templating::Tern)
         } else if has_comment(text, GRAPHILE_HEADER) {
             Some(Templating::Graphile)
@@ -236,7 +276,8 @@ fn graphile_placeholder(statement: &str, at: usize) -> Option<&str> {
         .next()?;
     let is_placeholder =
         name.starts_with(|c: char| c.is_ascii_uppercase()) && !name.contains(char::is_lowercase);
-    (is_placeholder && !statement[..at].ends_with(':')).then(|| &statement[at..=at + name.len()])
+    let is_cast = statement[..at].ends_with(':');
+    (is_placeholder && !is_cast).then(|| &statement[at..=at + name.len()])
 }
 
 /// Checks a file that is named individually, and returns what runs if its name shows the tool. `configuration` is the
@@ -255,7 +296,7 @@ pub fn check_named(
     } else if is_among_flyway && flyway::is_callback(path) {
         Err(Objection::Callback)
     } else {
-        check_text(text, false).map(|()| None)
+        check_text(text, Templating::detect(text)).map(|()| None)
     };
     checked.map_err(|objection| Error::Unsupported(path.to_owned(), objection))
 }
