@@ -1,5 +1,9 @@
 //! Collects the evidence for the cluster's assessment, and converts the result to protobuf. Every caller of the gRPC
 //! API is authenticated, so causes and remedies are included.
+//!
+//! The *assessment* is the verdict on the cluster's health that `pgctl status` shows: its problems, the failures
+//! (`losses`) that it would survive, and the state of its backups and replication slots. The *evidence* for it is the
+//! replicated state and each node's last report. `wire` has the protobuf types.
 
 use agent_core::catalog::{self, Entry, problem};
 use agent_core::cluster::{ClusterState, ComparisonRecord, JobKind};
@@ -24,6 +28,7 @@ const SHOWN_IN_OTHER_FIELDS: [&Entry; 9] = [
     problem::WATCHDOG_MISSING,
 ];
 
+/// Pairs each node's last report with its age.
 pub(super) fn evidence<'a>(
     state: &'a ClusterState,
     view: &'a ClusterView,
@@ -87,6 +92,7 @@ fn slot(state: &ClusterState, slot: &SlotStatus) -> wire::SlotStatus {
     }
 }
 
+/// Converts the result of the last comparison job for `subject`, which is the backups or one standby.
 fn comparison((subject, record): (String, &ComparisonRecord)) -> wire::ComparisonStatus {
     wire::ComparisonStatus {
         subject,
@@ -99,17 +105,23 @@ fn comparison((subject, record): (String, &ComparisonRecord)) -> wire::Compariso
 
 /// Returns the problems of `node` that no other field of its status shows, without the node's name.
 pub(super) fn member_warnings(assessment: &Assessment, node: NodeId) -> Vec<String> {
-    let problems = assessment.problems.iter();
     let is_shown = |id: &str| {
         catalog::node_problems()
             .chain(SHOWN_IN_OTHER_FIELDS)
             .any(|it| it.id == id)
     };
-    let problems =
-        problems.filter(|it| it.node == Some(node) && it.severity == Severity::Warning && !is_shown(&it.id));
-    problems
-        .filter_map(|it| Some(it.summary.split_once(' ')?.1.to_owned()))
-        .collect()
+    let mut warnings = Vec::new();
+    for problem in &assessment.problems {
+        let is_warning_of_node = problem.node == Some(node) && problem.severity == Severity::Warning;
+        if !is_warning_of_node || is_shown(&problem.id) {
+            continue;
+        }
+        // The first word of the summary is the node's name.
+        if let Some((_name, text)) = problem.summary.split_once(' ') {
+            warnings.push(text.to_owned());
+        }
+    }
+    warnings
 }
 
 fn problem(state: &ClusterState, problem: &Problem) -> wire::Problem {

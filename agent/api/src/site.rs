@@ -47,24 +47,20 @@ pub(super) async fn handle_command(
     let state = service.consensus.state();
     // `--force` (`even_if_it_serves`) skips the checks, and so does a repeated request that already has a result.
     let needs_checks = !message.even_if_it_serves && previous_result(&state, &request)?.is_none();
-    let command = if message.follow.is_empty() && !message.verify_handover {
+    if message.verify_handover {
+        let site = parse_site(message)?;
+        verify_handover(service, &state, site).await?;
+        return Ok(Response::new(wire::Change { changed: false }));
+    }
+    let command = if message.follow.is_empty() {
         if needs_checks {
             check_promotion(service, &state).await?;
         }
         // This command promotes the cluster.
         SiteCommand::TakeOver
     } else {
-        let site = source_conninfo::parse(&message.follow, &message.slot).map_err(|why| {
-            invalid(
-                "not-a-site",
-                why.to_string(),
-                "Specify a connection string for the servers of the source cluster.",
-            )
-        })?;
-        if message.verify_handover {
-            verify_handover(service, &state, site).await?;
-            return Ok(Response::new(wire::Change { changed: false }));
-        }
+        let site = parse_site(message)?;
+        // A cluster that already follows a site has no writes to hand over.
         if needs_checks && state.following.is_none() {
             check_other_site_keeps_up(service, &state, &site).await?;
         }
@@ -77,6 +73,16 @@ pub(super) async fn handle_command(
             at: wall_time::stamp(),
         })
         .await
+}
+
+fn parse_site(message: &wire::DirectSiteRequest) -> Result<SourceSite, Status> {
+    source_conninfo::parse(&message.follow, &message.slot).map_err(|why| {
+        invalid(
+            "not-a-site",
+            why.to_string(),
+            "Specify a connection string for the servers of the source cluster.",
+        )
+    })
 }
 
 /// Returns the WAL position in the last report of `node`, however old. Each entry of `reports` pairs a time with the
@@ -92,15 +98,7 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
         .as_ref()
         .filter(|it| it.phase == SitePhase::Following);
     let (Some(following), Some(system_id)) = (following, state.system_id) else {
-        // The state machine accepts this only as the repetition of a promotion that has been checked. Ask a copy of it,
-        // because the real one may be ready to promote by the time that it gets the unchecked request.
-        let promotion = Command::Site {
-            request: None,
-            action: SiteCommand::TakeOver,
-            at: wall_time::stamp(),
-        };
-        let outcome = state.clone().apply(&promotion);
-        return outcome.map(drop).map_err(|it| from_propose_error(it.into()));
+        return require_repeated_promotion(state);
     };
     let remote_servers = probe_until_settled(service, &following.site).await;
     let view = service.overview.view();
@@ -125,6 +123,20 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
     site_handover::may_promote(system_id, ours, &remote_servers).map_err(promotion_refusal)?;
     local.require_none_ahead(ours).map_err(promotion_refusal)?;
     local.require_known_positions().map_err(promotion_refusal)
+}
+
+/// Checks a promotion of a cluster that is not following the other site, so that the two cannot be compared.
+///
+/// The state machine accepts this only as the repetition of a promotion that has been checked. A copy of it is asked,
+/// because the real one may be ready to promote by the time that it gets the unchecked request.
+fn require_repeated_promotion(state: &ClusterState) -> Result<(), Status> {
+    let promotion = Command::Site {
+        request: None,
+        action: SiteCommand::TakeOver,
+        at: wall_time::stamp(),
+    };
+    let outcome = state.clone().apply(&promotion);
+    outcome.map(drop).map_err(|it| from_propose_error(it.into()))
 }
 
 /// Probes the other site's servers. If they may only be suspended or restarting, gives them time to return.
@@ -255,18 +267,21 @@ async fn check_other_site_keeps_up(
         return Ok(());
     };
     let started = Instant::now();
-    let (mut received, mut advanced) = (None, started);
+    // The furthest WAL position that the other site has reported, and when that last advanced.
+    let (mut furthest_position, mut advanced_at) = (None, started);
     loop {
         let remote_servers = service.server.probe_site(site.clone()).await;
         let verdict = site_handover::has_received(system_id, ours, &remote_servers);
         if let Err(Obstacle::SuccessorBehind { theirs, .. }) = &verdict
-            && Some(*theirs) > received
+            && Some(*theirs) > furthest_position
         {
-            (received, advanced) = (Some(*theirs), Instant::now());
+            furthest_position = Some(*theirs);
+            advanced_at = Instant::now();
         }
-        let may_catch_up = advanced.elapsed() < CATCH_UP_STALL && started.elapsed() < CATCH_UP_TIMEOUT;
+        let may_catch_up = advanced_at.elapsed() < CATCH_UP_STALL && started.elapsed() < CATCH_UP_TIMEOUT;
         match verdict {
             Ok(()) => return Ok(()),
+            // The other site has already been promoted.
             Err(_) if site_handover::has_primary(system_id, &remote_servers) => return Ok(()),
             Err(_) if may_catch_up => tokio::time::sleep(POLL).await,
             Err(obstacle) => {
@@ -303,25 +318,23 @@ async fn verify_handover(
         return Ok(());
     }
     let view = service.overview.view();
-    // The former primary is the `holder` in the last entry of the history. It reports the final end of its WAL only
-    // once it has restarted as a standby.
-    let former_primary_end = || match &view
-        .reports
-        .get(&state.history.back()?.holder)?
-        .1
-        .pg
-        .as_ref()?
-        .server
-    {
-        Server::Standby(standby) => Some(standby.position),
-        _ => None,
-    };
-    match state.system_id.zip(former_primary_end()) {
+    match state.system_id.zip(former_primary_end(state, &view)) {
         Some((system_id, end)) => site_handover::has_received(system_id, end, &remote_servers)
             .map_err(|why| incomplete(why.to_string())),
         None => Err(incomplete(
             "the former primary has not restarted as a standby".to_owned(),
         )),
+    }
+}
+
+/// Returns the final end of the former primary's WAL, which it reports only once it has restarted as a standby.
+fn former_primary_end(state: &ClusterState, view: &ClusterView) -> Option<Position> {
+    // The history lists the cluster's primaries, each as the `holder` of an entry.
+    let former_primary = state.history.back()?.holder;
+    let (_, report) = view.reports.get(&former_primary)?;
+    match &report.pg.as_ref()?.server {
+        Server::Standby(standby) => Some(standby.position),
+        _ => None,
     }
 }
 

@@ -136,6 +136,9 @@ fn primary_is_working(state: &ClusterState, overview: &dyn Overview, watched: &W
     let Some((_, report)) = holder.and_then(|holder| view.reports.get(&holder)) else {
         return false;
     };
+    let is_preparing = report.preparation.is_some();
+
+    // `explain` lists the node's checks. `SERVER_FREE` fails (is not `open`) while an operation runs on the server.
     let must_stop = state
         .switchover
         .as_ref()
@@ -144,15 +147,18 @@ fn primary_is_working(state: &ClusterState, overview: &dyn Overview, watched: &W
         .explain
         .iter()
         .any(|reason| reason.id == check::SERVER_FREE.id && !reason.open);
+    let is_stopping = must_stop && is_server_busy;
+
+    // `state.promotion` is recorded when the promotion is complete. `report.holder` is the node's own lease.
     let must_promote = state.epoch > watched.epoch && state.promotion.is_none();
     let has_lease = report.holder.is_some_and(|lease| !lease.left.is_zero());
     let is_in_recovery = report
         .pg
         .as_ref()
         .is_some_and(|pg| matches!(pg.server, Server::Standby(_)));
-    report.preparation.is_some()
-        || (must_stop && is_server_busy)
-        || (must_promote && has_lease && is_in_recovery)
+    let is_promoting = must_promote && has_lease && is_in_recovery;
+
+    is_preparing || is_stopping || is_promoting
 }
 
 fn has_reported_recently(overview: &dyn Overview, node: NodeId) -> bool {
@@ -162,14 +168,17 @@ fn has_reported_recently(overview: &dyn Overview, node: NodeId) -> bool {
 /// Returns whether `target` is fetching WAL before the grant, or the old primary is recovering in order to supply it.
 fn is_catching_up(state: &ClusterState, overview: &dyn Overview, target: NodeId) -> bool {
     let view = overview.view();
-    let recent = |node: NodeId| {
-        let is_recent = has_reported_recently(overview, node);
-        view.reports.get(&node).filter(|_| is_recent)?.1.pg.as_ref()
+    let recent_observation = |node: NodeId| {
+        if !has_reported_recently(overview, node) {
+            return None;
+        }
+        let (_, report) = view.reports.get(&node)?;
+        report.pg.as_ref()
     };
-    let holder = state.holder.and_then(recent);
-    recent(target)
-        .is_some_and(|pg| matches!(&pg.server, Server::Standby(standby) if standby.is_catching_up()))
-        || holder.is_some_and(|pg| state.awaits_recovery_of_holder(pg))
+    let old_primary = state.holder.and_then(recent_observation);
+    let target_is_fetching = recent_observation(target)
+        .is_some_and(|pg| matches!(&pg.server, Server::Standby(standby) if standby.is_catching_up()));
+    target_is_fetching || old_primary.is_some_and(|pg| state.awaits_recovery_of_holder(pg))
 }
 
 /// Sends a message for each change of stage. Success is reported only after waiting for the other nodes to see it.
@@ -194,33 +203,51 @@ async fn send_stages(
             continue;
         };
         last_sent = Some(stage.clone());
-        let outcome = stage.phase.is_final().then(|| wire::Outcome {
-            succeeded: stage.phase == Phase::Done,
-            from: watched.from.map(|node| state.name_of(node)).unwrap_or_default(),
-            to: state.name_of(watched.to),
-            epoch: state.epoch.0,
-            timeline: state.timeline.0,
-        });
-        let ended = outcome.is_some();
-        let elapsed_ms = milliseconds(started.elapsed());
-        // Wait until the old primary has rejoined after a switchover, and until the other nodes see the change.
-        if stage.phase == Phase::Done {
-            if let (Kind::Switchover, Some(from)) = (watched.kind, watched.from) {
-                visibility::wait_until_rejoined(consensus, overview, from).await;
-            }
-            visibility::wait_until_visible(consensus, overview).await;
+        let phase = stage.phase;
+        // The message is built first, so that its elapsed time excludes the wait below.
+        let progress = progress_message(&state, watched, stage, started);
+        if phase == Phase::Done {
+            wait_until_success_is_visible(consensus, overview, watched).await;
         }
-        let progress = wire::Progress {
-            phase: stage.phase.name().to_owned(),
-            message: stage.message,
-            elapsed_ms,
-            outcome,
-            ..Default::default()
-        };
-        if sender.send(Ok(progress)).await.is_err() || ended {
+        if sender.send(Ok(progress)).await.is_err() || phase.is_final() {
             return;
         }
     }
+}
+
+/// Converts a stage to protobuf. Only a final stage has an outcome.
+fn progress_message(
+    state: &ClusterState,
+    watched: &WatchedRequest,
+    stage: Stage,
+    started: Instant,
+) -> wire::Progress {
+    let outcome = stage.phase.is_final().then(|| wire::Outcome {
+        succeeded: stage.phase == Phase::Done,
+        from: watched.from.map(|node| state.name_of(node)).unwrap_or_default(),
+        to: state.name_of(watched.to),
+        epoch: state.epoch.0,
+        timeline: state.timeline.0,
+    });
+    wire::Progress {
+        phase: stage.phase.name().to_owned(),
+        message: stage.message,
+        elapsed_ms: milliseconds(started.elapsed()),
+        outcome,
+        ..Default::default()
+    }
+}
+
+/// Waits until the old primary has rejoined after a switchover, and until the other nodes see the change.
+async fn wait_until_success_is_visible(
+    consensus: &dyn Consensus,
+    overview: &dyn Overview,
+    watched: &WatchedRequest,
+) {
+    if let (Kind::Switchover, Some(from)) = (watched.kind, watched.from) {
+        visibility::wait_until_rejoined(consensus, overview, from).await;
+    }
+    visibility::wait_until_visible(consensus, overview).await;
 }
 
 /// Returns the request's stage in `state`, or `None` if the request has not been applied yet.
@@ -254,15 +281,13 @@ fn switchover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<St
     let stage = stage_after_grant(state, watched);
     // In `async` mode, a primary that had to be killed can take commits with it.
     let loss = state.history.back().and_then(|record| record.may_have_lost_bytes);
-    Some(
-        match loss.filter(|bytes| *bytes > 0 && stage.phase == Phase::Done) {
-            Some(_) => Phase::Failed.with(format!(
-                "{}, but commits may have been lost; see \"pgctl history\"",
-                stage.message
-            )),
-            None => stage,
-        },
-    )
+    if stage.phase == Phase::Done && loss.is_some_and(|bytes| bytes > 0) {
+        return Some(Phase::Failed.with(format!(
+            "{}, but commits may have been lost; see \"pgctl history\"",
+            stage.message
+        )));
+    }
+    Some(stage)
 }
 
 fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stage> {
