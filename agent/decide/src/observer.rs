@@ -8,6 +8,10 @@
 //! The *lease* is the primary's time-limited permission to write, which a majority of the *voters* keeps renewing. An
 //! observer has *doubts* for a few seconds after a slow response. Meanwhile it also tests logins, and queries a standby
 //! as a *control* of its own network.
+//!
+//! A probe checks that the primary's commits advance, and commits by itself if they do not. The primary is judged over
+//! a *window* of `service_window_ms`. A voter that finds it unable to serve *withholds* the lease: it ignores renewals
+//! until its last *promise* to support no other primary has expired. `state.holder` is the primary.
 
 use agent_core::cluster::{
     Candidates, Cause, ClusterState, EpochRecord, NoSuccessor, SwitchoverPhase, SyncMode,
@@ -45,6 +49,7 @@ const LOGIN_INTERVAL: Duration = Duration::from_secs(3);
 const WITHHOLD_MARGIN: Duration = Duration::from_secs(3);
 /// How long the successor of a primary that could not serve must serve before it can be replaced for that reason.
 const PROBATION_MS: u64 = 600_000;
+const MAX_PROBATION_DOUBLINGS: usize = 8;
 
 /// The outcome of one probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,14 +90,17 @@ enum Obstacle {
 #[derive(Debug, Clone, Default)]
 pub struct Observer {
     timeline: TimelineId,
+    /// How long the primary and the control have not responded.
     primary: Stopwatch,
     control: Stopwatch,
+    /// When the control last responded during the current doubts.
     control_answered: Option<MonoTime>,
     /// The quickest query so far, which estimates the round-trip time.
     fastest_ms: Option<u64>,
     /// The recent TCP connections, quickest first.
     round_trips: Vec<RoundTrip>,
     doubts_until: MonoTime,
+    /// The probe that is running, or ran last.
     probe: Probe,
     /// Whether a report suggests that logins fail, and when they were last tested.
     suspects_logins: bool,
@@ -103,7 +111,9 @@ pub struct Observer {
     /// Whether this observer has made a commit since the last one that it saw.
     has_committed: bool,
     rejection: Option<Rejection>,
+    /// How long the primary has served without doubts.
     served_ms: u64,
+    /// Since when a `strict` primary has had too few streaming standbys.
     lacks_standbys_since: Option<MonoTime>,
     last_tick: Option<MonoTime>,
     withholding: Option<Withholding>,
@@ -146,17 +156,21 @@ pub fn subject(state: &ClusterState, me: NodeId) -> Option<(NodeId, TimelineId)>
         .as_ref()
         .is_some_and(|it| it.phase == SwitchoverPhase::Stopping);
     let must_serve = state.promotion.is_some() && state.clients.refused.is_none() && !is_stopping;
-    // Only the standbys know whether a strict primary is cut off from them, and they need not be voters.
-    let may_be_cut_off = state.settings.sync_mode == SyncMode::Strict
-        && state.confirms_after_promotion(me)
-        && state.data_members().any(|(node, _)| node == me)
+    let is_enabled = state.settings.service_failover != ServiceFailover::Off;
+    let is_observer = state.voters.votes(me) || is_strict_standby(state, me);
+    let holder = state.holder.filter(|holder| *holder != me)?;
+    (must_serve && is_enabled && is_observer).then_some((holder, state.timeline))
+}
+
+/// Returns whether `node` streams directly from a `strict` primary, and could confirm its commits. Only such standbys
+/// know whether the primary is cut off from them, and they need not be voters.
+fn is_strict_standby(state: &ClusterState, node: NodeId) -> bool {
+    state.settings.sync_mode == SyncMode::Strict
+        && state.confirms_after_promotion(node)
+        && state.data_members().any(|(member, _)| member == node)
         && state
-            .streams_from(me)
-            .is_none_or(|upstream| state.holder == Some(upstream));
-    let is_observer = state.voters.votes(me) || may_be_cut_off;
-    let is_measured = must_serve && state.settings.service_failover != ServiceFailover::Off && is_observer;
-    let holder = state.holder.filter(|holder| is_measured && *holder != me)?;
-    Some((holder, state.timeline))
+            .streams_from(node)
+            .is_none_or(|upstream| state.holder == Some(upstream))
 }
 
 /// Returns the reports that an observer relies on. The primary's counts for a whole window, because its network may be
@@ -182,20 +196,32 @@ pub fn relevant_reports<'a>(
 /// Returns the standby that serves as the control: another node if possible, since that tests the network.
 #[must_use]
 pub fn control(state: &ClusterState, me: NodeId, reports: &[&NodeReport]) -> Option<NodeId> {
-    let accepts_logins = |report: &&&NodeReport| {
-        let pg = report.pg.as_ref().filter(|_| state.holder != Some(report.node));
-        pg.is_some_and(|pg| matches!(pg.server, Server::Standby(_)) && !pg.probes.fresh.is_late())
-    };
-    let failed_from = |node| {
-        reports
+    let standbys = reports
+        .iter()
+        .filter(|report| is_standby_with_logins(state, report));
+    // The nodes that have failed to connect to `standby`.
+    let failing_clients = |standby: NodeId| -> Vec<NodeId> {
+        let failing = reports
             .iter()
-            .filter(move |it| it.connection_error(node).is_some())
+            .filter(|report| report.connection_error(standby).is_some());
+        failing.map(|report| report.node).collect()
     };
-    let standbys = reports.iter().filter(accepts_logins).map(|report| report.node);
     // If only the primary cannot connect to a standby, its own network may be at fault.
+    let is_reachable = |standby: &NodeId| {
+        failing_clients(*standby)
+            .iter()
+            .all(|client| state.holder == Some(*client))
+    };
     standbys
-        .filter(|node| failed_from(*node).all(|it| state.holder == Some(it.node)))
-        .min_by_key(|node| (failed_from(*node).count(), *node == me))
+        .map(|report| report.node)
+        .filter(is_reachable)
+        .min_by_key(|standby| (failing_clients(*standby).len(), *standby == me))
+}
+
+/// Returns whether `report` is from a standby on which new sessions (the probe `fresh`) start on time.
+fn is_standby_with_logins(state: &ClusterState, report: &NodeReport) -> bool {
+    let pg = report.pg.as_ref().filter(|_| state.holder != Some(report.node));
+    pg.is_some_and(|pg| matches!(pg.server, Server::Standby(_)) && !pg.probes.fresh.is_late())
 }
 
 impl Observer {
@@ -216,10 +242,9 @@ impl Observer {
     /// Starts a probe of the primary. `has_session` is whether the last one has left a session open.
     pub fn begin(&mut self, has_session: bool, now: MonoTime) -> Probe {
         self.primary.start(now);
+        let login_test_is_due = self.suspects_logins && now.since(self.last_login) >= LOGIN_INTERVAL;
         self.probe = Probe {
-            logs_in: !has_session
-                || self.has_doubts(now)
-                || (self.suspects_logins && now.since(self.last_login) >= LOGIN_INTERVAL),
+            logs_in: !has_session || self.has_doubts(now) || login_test_is_due,
             commits: self.needs_commit && !self.has_committed,
         };
         if self.probe.logs_in {
@@ -246,6 +271,7 @@ impl Observer {
                 self.fastest_ms = Some(self.fastest_ms.map_or(query_ms, |fastest| fastest.min(query_ms)));
                 self.rejection = None;
                 let without_commit = self.track_commits(progress, now);
+                // An earlier probe has committed, but the primary's progress still does not show that.
                 let earlier_commit_is_missing = self.has_committed && !self.probe.commits;
                 if earlier_commit_is_missing && without_commit >= STALLED_AFTER + 3 * wal_writer_delay {
                     return self.primary.failed("no commit reaches the disk".to_owned());
@@ -324,8 +350,7 @@ impl Observer {
             is_overdue: probe.silent_ms > limit_ms,
             probe,
             has_doubts: self.has_doubts(now),
-            control_works: self.control_answered.is_some()
-                && self.control.overdue_ms(limit_ms, window_ms) <= window_ms / 5,
+            control_works: self.control_works(limit_ms, window_ms),
             served_ms: self.served_ms,
             lacks_standbys_ms: self
                 .lacks_standbys_since
@@ -336,11 +361,17 @@ impl Observer {
         }
     }
 
+    /// Returns whether the control has responded, and was overdue for at most a fifth of the window.
+    fn control_works(&self, limit_ms: u64, window_ms: u64) -> bool {
+        self.control_answered.is_some() && self.control.overdue_ms(limit_ms, window_ms) <= window_ms / 5
+    }
+
     /// Without doubts, counts the time since the last tick as served, and discards the measurement of the control.
     fn advance_clocks(&mut self, now: MonoTime) {
         let previous_tick = self.last_tick.replace(now).unwrap_or(now);
         if !self.has_doubts(now) {
             let elapsed_ms = u64::try_from(now.since(previous_tick).as_millis()).unwrap_or(0);
+            // A long interval means that this agent was paused, and has seen no service.
             self.served_ms += elapsed_ms.min(LATE_MS);
             self.control = Stopwatch::default();
             self.control_answered = None;
@@ -372,12 +403,14 @@ impl Observer {
         obstacle
     }
 
-    /// Returns the time after which a response is overdue.
+    /// Returns the time after which a response is overdue, which grows with the distance to the primary.
     fn limit_ms(&self) -> u64 {
-        let median = self.round_trips.get(self.round_trips.len() / 2);
-        self.fastest_ms
-            .max(median.map(|trip| trip.took_ms))
-            .unwrap_or(0)
+        let median_connect_ms = self
+            .round_trips
+            .get(self.round_trips.len() / 2)
+            .map(|trip| trip.took_ms);
+        let round_trip_ms = self.fastest_ms.max(median_connect_ms).unwrap_or(0);
+        round_trip_ms
             .saturating_mul(ROUND_TRIPS)
             .clamp(LATE_MS, MAX_LIMIT_MS)
     }
@@ -433,14 +466,18 @@ fn may_replace(state: &ClusterState, reports: &[&NodeReport]) -> Result<(), Obst
 /// replacement of a primary that could not serve. A grant that led to no writes does not end the series.
 fn probation_ms(state: &ClusterState) -> u64 {
     let mut replacements = 0_usize;
+    // Each entry of the history is a grant, which names a primary. Start with the newest.
     for (grant, previous) in state.history.iter().rev().zip(state.history.iter().rev().skip(1)) {
+        // A `PledgeRepair` keeps the same primary running, and `opened_at` is set once a primary has accepted writes.
+        let replaced_working_primary = grant.cause != Cause::PledgeRepair && previous.opened_at.is_some();
         if grant.why.contains(EpochRecord::UNABLE_TO_SERVE_MARKER) {
             replacements += 1;
-        } else if grant.cause != Cause::PledgeRepair && previous.opened_at.is_some() {
+        } else if replaced_working_primary {
             break;
         }
     }
-    replacements
-        .checked_sub(1)
-        .map_or(0, |earlier| PROBATION_MS << earlier.min(8))
+    match replacements {
+        0 => 0,
+        _ => PROBATION_MS << (replacements - 1).min(MAX_PROBATION_DOUBLINGS),
+    }
 }

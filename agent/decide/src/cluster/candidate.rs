@@ -14,7 +14,8 @@
 
 use super::{CoordinatorView, ReleaseRound, slot_keeper};
 use agent_core::cluster::{
-    Cause, EpochChange, EpochRecord, Fitness, Rank, Release, SyncMode, SyncRule, UNKNOWN_LOSS, promotion_gate,
+    Cause, EpochChange, EpochRecord, Fitness, ManualFailoverRequest, Rank, Release, SyncMode, SyncRule,
+    UNKNOWN_LOSS, promotion_gate,
 };
 use agent_core::ids::NodeId;
 use agent_core::view::FenceReceipt;
@@ -90,51 +91,113 @@ fn can_confirm_first_commits(view: &CoordinatorView<'_>, node: NodeId, release: 
 /// in the ranking that passes the gate without the nodes ahead of it. Unacknowledged WAL at the end of a node's log must
 /// not bring back a node that cannot serve.
 pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: &str) -> Option<EpochChange> {
-    let state = &view.state;
-    let mut valid = round.released.clone();
-    for (node, release) in &mut valid {
-        release.left_out = !position_is_valid(view, *node, release);
+    let choices = GrantChoices::new(view, round, why);
+    match current_manual_failover(view) {
+        Some(manual) => Some(choices.for_manual_failover(manual.to)),
+        None => choices.for_best_node(),
     }
-    let position = |node: NodeId| valid.get(&node).and_then(Release::effective_position);
-    // Returns the grant for `to` without the nodes ahead of it and without `also_without`, if that passes the gate.
-    let without_nodes_ahead = |to: NodeId, also_without: Option<NodeId>| {
-        let released = leave_out_nodes(&valid, position(to)?, also_without);
-        Some(grant(view, round, released, to, why)).filter(|change| passes_gate(view, change))
-    };
+}
 
-    if let Some(manual) = state
-        .manual_failover
-        .as_ref()
-        .filter(|it| it.epoch == state.epoch)
-    {
-        let lossless = without_nodes_ahead(manual.to, None).filter(|it| it.may_lose_bytes.is_none());
-        return lossless.or_else(|| Some(grant(view, round, valid.clone(), manual.to, why)));
+fn current_manual_failover<'a>(view: &'a CoordinatorView<'_>) -> Option<&'a ManualFailoverRequest> {
+    let request = view.state.manual_failover.as_ref();
+    request.filter(|request| request.epoch == view.state.epoch)
+}
+
+fn current_switchover_target(view: &CoordinatorView<'_>) -> Option<NodeId> {
+    let switchover = view.state.switchover.as_ref()?;
+    (switchover.epoch == view.state.epoch).then_some(switchover.to)
+}
+
+/// Builds the grants that one round of pledges allows.
+struct GrantChoices<'a> {
+    view: &'a CoordinatorView<'a>,
+    round: &'a ReleaseRound,
+    why: &'a str,
+    /// The round's releases, with each invalid position marked as `left_out`.
+    valid: BTreeMap<NodeId, Release>,
+}
+
+impl<'a> GrantChoices<'a> {
+    fn new(view: &'a CoordinatorView<'a>, round: &'a ReleaseRound, why: &'a str) -> GrantChoices<'a> {
+        let mut valid = round.released.clone();
+        for (node, release) in &mut valid {
+            release.left_out = !position_is_valid(view, *node, release);
+        }
+        GrantChoices {
+            view,
+            round,
+            why,
+            valid,
+        }
     }
-    let failed = failed_primary(view, round);
-    let ranked = ranked_nodes(view, &valid, failed);
-    // A switchover's target only wins ties, so that no WAL is lost. So does a primary that should return.
-    let target = state
-        .switchover
-        .as_ref()
-        .filter(|it| it.epoch == state.epoch)
-        .map(|it| it.to);
-    let preferred = target
-        .filter(|it| position(*it).is_some())
-        .or_else(|| returning_primary(view));
-    let furthest = *ranked
-        .iter()
-        .min_by_key(|it| Reverse((position(**it), preferred == Some(**it))))?;
-    let with_all_wal = grant(view, round, valid.clone(), furthest, why);
-    if (target.is_some() || preferred == Some(furthest)) && passes_gate(view, &with_all_wal) {
-        return Some(with_all_wal);
+
+    fn position(&self, node: NodeId) -> Option<Position> {
+        self.valid.get(&node).and_then(Release::effective_position)
     }
-    // If the gate does not need the failed primary, the first commits do not wait for it either.
-    let best = ranked.iter().find_map(|&to| {
-        let without_failed = failed.filter(|it| *it != to && position(*it).is_some());
-        let change = without_failed.and_then(|it| without_nodes_ahead(to, Some(it)));
-        change.or_else(|| without_nodes_ahead(to, None))
-    });
-    best.or(Some(with_all_wal))
+
+    /// Returns the grant for `to` in which every valid position counts.
+    fn with_all_nodes(&self, to: NodeId) -> EpochChange {
+        grant(self.view, self.round, self.valid.clone(), to, self.why)
+    }
+
+    /// Returns the grant for `to` without the nodes ahead of it and without `also_without`, if that passes the gate.
+    fn without_nodes_ahead(&self, to: NodeId, also_without: Option<NodeId>) -> Option<EpochChange> {
+        let released = leave_out_nodes(&self.valid, self.position(to)?, also_without);
+        let change = grant(self.view, self.round, released, to, self.why);
+        passes_gate(self.view, &change).then_some(change)
+    }
+
+    /// Passes over the nodes ahead of the operator's target only if that loses no acknowledged commit.
+    fn for_manual_failover(&self, to: NodeId) -> EpochChange {
+        let lossless = self
+            .without_nodes_ahead(to, None)
+            .filter(|change| change.may_lose_bytes.is_none());
+        lossless.unwrap_or_else(|| self.with_all_nodes(to))
+    }
+
+    /// Chooses the node in an automatic failover or a switchover. Returns `None` if no node has a valid position.
+    fn for_best_node(&self) -> Option<EpochChange> {
+        let view = self.view;
+        let failed = failed_primary(view, self.round);
+        let ranked = ranked_nodes(view, &self.valid, failed);
+
+        // A switchover's target only wins ties, so that no WAL is lost. So does a primary that should return.
+        let target = current_switchover_target(view);
+        let preferred = target
+            .filter(|node| self.position(*node).is_some())
+            .or_else(|| returning_primary(view));
+        let furthest = self.furthest_node(&ranked, preferred)?;
+        let with_all_wal = self.with_all_nodes(furthest);
+        let skips_ranking = target.is_some() || preferred == Some(furthest);
+        if skips_ranking && passes_gate(view, &with_all_wal) {
+            return Some(with_all_wal);
+        }
+
+        let best = ranked.iter().find_map(|&to| self.passing_grant(to, failed));
+        Some(best.unwrap_or(with_all_wal))
+    }
+
+    /// Returns the node with the most WAL. Ties go to `preferred`, and then to the first node in `ranked`.
+    fn furthest_node(&self, ranked: &[NodeId], preferred: Option<NodeId>) -> Option<NodeId> {
+        // Of equal elements, `min_by_key` returns the first and `max_by_key` the last.
+        ranked
+            .iter()
+            .copied()
+            .min_by_key(|&node| Reverse((self.position(node), preferred == Some(node))))
+    }
+
+    /// Returns a grant for `to` that passes the gate, if there is one. If the gate does not need the `failed` primary,
+    /// that node is left out too, so that the first commits do not wait for it.
+    fn passing_grant(&self, to: NodeId, failed: Option<NodeId>) -> Option<EpochChange> {
+        if let Some(failed) = failed
+            && failed != to
+            && self.position(failed).is_some()
+            && let Some(change) = self.without_nodes_ahead(to, Some(failed))
+        {
+            return Some(change);
+        }
+        self.without_nodes_ahead(to, None)
+    }
 }
 
 /// Returns `released` with the nodes beyond `limit`, and `also_without`, marked as `left_out`.
@@ -150,7 +213,8 @@ fn leave_out_nodes(
     released
 }
 
-/// Returns the lease holder, unless it is as good a choice as any other node.
+/// Returns the old primary, so that it ranks behind the other nodes. Returns `None` if it is as good a choice as they
+/// are: in `async` mode it alone may have the last commits, and its full disk is no worse than their health problems.
 fn failed_primary(view: &CoordinatorView<'_>, round: &ReleaseRound) -> Option<NodeId> {
     let holder = view.state.holder?;
     let has_only_copy = view.state.settings.sync_mode == SyncMode::Async && view.state.promotion.is_some();
@@ -231,11 +295,7 @@ pub(super) fn position_is_valid(view: &CoordinatorView<'_>, node: NodeId, releas
     if view.state.was_removed(node) {
         return false;
     }
-    let loss_accepted = view
-        .state
-        .manual_failover
-        .as_ref()
-        .is_some_and(|pending| pending.epoch == view.state.epoch && pending.accept_data_loss);
+    let loss_accepted = current_manual_failover(view).is_some_and(|request| request.accept_data_loss);
     // A timeline that no grant reserved comes from a manual promotion. `position_counts` rejects positions from before
     // an in-place restore.
     release.position.is_none_or(|position| {
@@ -253,33 +313,38 @@ fn follows_aborted_restore(view: &CoordinatorView<'_>) -> bool {
 }
 
 /// Returns whether the last primary has run without its agent, so that it alone may have some acknowledged commits.
-fn has_run_alone(view: &CoordinatorView<'_>) -> bool {
+fn has_run_without_agent(view: &CoordinatorView<'_>) -> bool {
     let report = view.state.holder.and_then(|holder| view.fresh_report(holder));
     report
         .and_then(|it| it.pg.as_ref())
         .is_some_and(|pg| pg.has_outside_writes)
 }
 
-/// Returns the last primary while it should be promoted again. That is for the sake of its commits if it has run alone.
-/// It is for the sake of its logical slots for a short time after the whole cluster was stopped or a restore was aborted,
-/// or after a crash if no standby has all of them.
+/// Returns the last primary while it should be promoted again, and is fit for that. A manual failover overrides this.
 pub(super) fn returning_primary(view: &CoordinatorView<'_>) -> Option<NodeId> {
-    view.state.history.back()?;
-    let round = view.memory.round.as_ref();
-    let is_early = round.is_none_or(|round| view.now.0.saturating_sub(round.started.0) < RETURN_TIMEOUT_MS);
-    let has_position = round
-        .zip(view.state.holder)
-        .is_some_and(|(round, it)| round.position_of(it).is_some());
-    let is_needed = follows_aborted_restore(view)
-        || (view.memory.was_stopped && is_early)
-        || (has_run_alone(view) && (is_early || has_position))
-        || slot_keeper::only_crashed_primary_has_slots(view);
-    let holder = view
-        .state
-        .holder
-        .filter(|_| is_needed && view.state.manual_failover.is_none())?;
+    if view.state.history.is_empty() || !last_primary_is_needed(view) || view.state.manual_failover.is_some()
+    {
+        return None;
+    }
+    let holder = view.state.holder?;
     let fitness = view.assess(holder);
     (view.fresh_report(holder).is_some() && fitness.is_eligible() && fitness.is_healthy()).then_some(holder)
+}
+
+/// Returns whether another primary would lose commits or logical slots that only the last one has.
+fn last_primary_is_needed(view: &CoordinatorView<'_>) -> bool {
+    let round = view.memory.round.as_ref();
+    let is_within_timeout =
+        round.is_none_or(|round| view.now.0.saturating_sub(round.started.0) < RETURN_TIMEOUT_MS);
+    let has_pledged = round
+        .zip(view.state.holder)
+        .is_some_and(|(round, holder)| round.position_of(holder).is_some());
+
+    // After a deliberate stop of the whole cluster, its logical slots are worth a short wait.
+    let was_stopped_on_purpose =
+        follows_aborted_restore(view) || (view.memory.was_stopped && is_within_timeout);
+    let may_supply_commits = has_run_without_agent(view) && (is_within_timeout || has_pledged);
+    was_stopped_on_purpose || may_supply_commits || slot_keeper::only_crashed_primary_has_slots(view)
 }
 
 /// Returns the old primary's confirmation that its server has stopped, unless its agent is known to have restarted
@@ -298,13 +363,10 @@ pub(super) fn awaited_candidate(
     round: &ReleaseRound,
     chosen: NodeId,
 ) -> Option<NodeId> {
-    let has_failed = view.state.holder == Some(chosen)
-        && view.state.switchover.is_none()
-        && returning_primary(view).is_none()
-        && view
-            .memory
-            .receipt
-            .is_some_and(|receipt| receipt.clean_end.is_none());
+    if view.state.manual_failover.is_some() {
+        return None;
+    }
+    let has_failed = is_crashed_primary(view, chosen);
     let candidates = view.candidates();
     let chosen = candidates.assess(chosen);
     let is_better = |other: &Fitness<'_>| {
@@ -318,8 +380,21 @@ pub(super) fn awaited_candidate(
     let mut missing = candidates
         .standbys()
         .filter(|it| round.position_of(it.node).is_none());
-    let better = missing.find(|it| view.state.manual_failover.is_none() && it.is_eligible() && is_better(it));
+    let better = missing.find(|it| it.is_eligible() && is_better(it));
     better.map(|it| it.node)
+}
+
+/// Returns whether `node` is the old primary, its server did not shut down cleanly, and nothing asks for its return.
+fn is_crashed_primary(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    // A receipt has a `clean_end`, the server's end of WAL, only after a clean shutdown.
+    let was_killed = view
+        .memory
+        .receipt
+        .is_some_and(|receipt| receipt.clean_end.is_none());
+    view.state.holder == Some(node)
+        && view.state.switchover.is_none()
+        && returning_primary(view).is_none()
+        && was_killed
 }
 
 /// Returns whether the node's WAL volume is full.
@@ -338,21 +413,7 @@ fn grant(
     to: NodeId,
     why: &str,
 ) -> EpochChange {
-    let manual_failover = view
-        .state
-        .manual_failover
-        .as_ref()
-        .filter(|manual_failover| manual_failover.epoch == view.state.epoch);
-    let switchover = view
-        .state
-        .switchover
-        .as_ref()
-        .filter(|s| s.epoch == view.state.epoch);
-    let cause = match (manual_failover, switchover) {
-        (Some(_), _) => Cause::ManualFailover,
-        (None, Some(switchover)) if switchover.to == to => Cause::Switchover,
-        (None, _) => Cause::Failover,
-    };
+    let cause = requested_cause(view, to);
     let mut change = EpochChange {
         from: view.state.epoch,
         to,
@@ -377,14 +438,33 @@ fn grant(
     if follows_aborted_restore(view) && view.state.holder == Some(to) {
         change.why = format!("{why}, for a restore that was aborted");
     }
-    let loss_accepted = manual_failover.is_some_and(|manual_failover| manual_failover.accept_data_loss);
-    let is_async_failover = manual_failover.is_none() && view.state.settings.sync_mode == SyncMode::Async;
-    // Record a data loss only if the promotion gate cannot pass without it, because it exempts later grants from
-    // proving that no commit is lost.
-    if (loss_accepted || is_async_failover) && !passes_gate(view, &change) {
-        change.may_lose_bytes = bytes_behind(view, round, to).or(loss_accepted.then_some(UNKNOWN_LOSS));
-    }
+    change.may_lose_bytes = permitted_loss(view, round, &change);
     change
+}
+
+fn requested_cause(view: &CoordinatorView<'_>, to: NodeId) -> Cause {
+    if current_manual_failover(view).is_some() {
+        Cause::ManualFailover
+    } else if current_switchover_target(view) == Some(to) {
+        Cause::Switchover
+    } else {
+        Cause::Failover
+    }
+}
+
+/// Returns the bytes of WAL that `change` may lose, if an operator or `async` mode permits a loss. A loss is recorded
+/// only if the promotion gate cannot pass without it, because it exempts later grants from proving that no commit is
+/// lost.
+fn permitted_loss(view: &CoordinatorView<'_>, round: &ReleaseRound, change: &EpochChange) -> Option<u64> {
+    let manual_failover = current_manual_failover(view);
+    let loss_accepted = manual_failover.is_some_and(|request| request.accept_data_loss);
+    let is_async_failover = manual_failover.is_none() && view.state.settings.sync_mode == SyncMode::Async;
+    let is_permitted = loss_accepted || is_async_failover;
+    if !is_permitted || passes_gate(view, change) {
+        return None;
+    }
+    // Only an operator can accept a loss of unknown size.
+    bytes_behind(view, round, change.to).or(loss_accepted.then_some(UNKNOWN_LOSS))
 }
 
 /// Returns how many bytes `to` is behind the old primary's end of WAL. That end comes from the primary's pledge, or

@@ -3,6 +3,10 @@
 //! For each possible source, this assumes that the candidates have caught up with it, and asks `candidate` who would be
 //! promoted then. That assumption only selects the target: a grant is always built from the positions that the nodes
 //! have pledged. So nothing here affects safety. See "Catching up before the grant" in `docs/safety.md`.
+//!
+//! In a failover, the nodes *pledge*: they durably abandon the old primary and report their WAL positions. A
+//! `ReleaseRound` collects these pledges. The *grant* (`EpochChange`) is the log entry that then names the next
+//! primary. In a catch-up, the *target* is the node to be promoted, and the *source* is a node that has more WAL.
 
 use super::{CoordinatorView, ReleaseRound, candidate, slot_keeper};
 use agent_core::catalog::check;
@@ -30,16 +34,24 @@ const PREFERENCE_MAX_BYTES: u64 = 64 << 20;
 pub struct CatchUpProgress {
     attempt: Option<Attempt>,
     /// How often each target has stalled with each source, not counting `attempt`.
-    stalls: BTreeMap<(NodeId, NodeId), u32>,
+    stalls: BTreeMap<NodePair, u32>,
     /// When the first attempt started.
     started: Option<MonoTime>,
-    /// When a manual failover was requested, a target was last seen to advance, or the only source of the last commits
-    /// to recover.
+    /// The latest sign of progress: a new manual failover, a target whose position has advanced, or an old primary that
+    /// alone has the last commits and is still in crash recovery.
     advanced: Option<MonoTime>,
     /// The latest manual failover that was seen.
     manual_failover: Option<RequestId>,
 }
 
+/// The two nodes of a catch-up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct NodePair {
+    target: NodeId,
+    source: NodeId,
+}
+
+/// The catch-up that is currently requested.
 #[derive(Debug, Clone, PartialEq)]
 struct Attempt {
     request: CatchUp,
@@ -88,7 +100,14 @@ impl CatchUpProgress {
         is_first.then(|| attempt.since.plus(STALL_TIMEOUT + Duration::from_secs(1)))
     }
 
+    /// Records the signs of progress in the nodes' latest reports.
     pub(super) fn record_reports(&mut self, state: &ClusterState, reports: &ClusterView) {
+        self.record_new_manual_failover(state, reports);
+        self.record_primary_recovery(state, reports);
+        self.record_target_progress(reports);
+    }
+
+    fn record_new_manual_failover(&mut self, state: &ClusterState, reports: &ClusterView) {
         if let Some(manual) = &state.manual_failover
             && self.manual_failover.as_ref() != Some(&manual.request)
         {
@@ -96,6 +115,9 @@ impl CatchUpProgress {
             let latest_report = reports.reports.values().map(|(at, _)| *at).max();
             self.advanced = self.advanced.max(latest_report);
         }
+    }
+
+    fn record_primary_recovery(&mut self, state: &ClusterState, reports: &ClusterView) {
         if let Some((at, report)) = state.holder.and_then(|holder| reports.reports.get(&holder))
             && report
                 .pg
@@ -104,6 +126,9 @@ impl CatchUpProgress {
         {
             self.advanced = self.advanced.max(Some(*at));
         }
+    }
+
+    fn record_target_progress(&mut self, reports: &ClusterView) {
         let Some(attempt) = &mut self.attempt else { return };
         let Some((at, report)) = reports.reports.get(&attempt.request.target) else {
             return;
@@ -122,20 +147,25 @@ impl CatchUpProgress {
         }
     }
 
-    fn stalled_pair(&self, now: MonoTime) -> Option<(NodeId, NodeId)> {
+    /// Returns the nodes of the current attempt if it has stalled. See `STALL_TIMEOUT`.
+    fn stalled_pair(&self, now: MonoTime) -> Option<NodePair> {
         let attempt = self.attempt.as_ref()?;
         let pair = pair_of(&attempt.request);
         let earlier = self.stalls.get(&pair).copied().unwrap_or(0);
         (now.since(attempt.since) >= STALL_TIMEOUT.saturating_mul(earlier + 1)).then_some(pair)
     }
 
-    fn stall_count(&self, pair: (NodeId, NodeId), now: MonoTime) -> u32 {
+    /// Returns how often `pair` has stalled, including the current attempt.
+    fn stall_count(&self, pair: NodePair, now: MonoTime) -> u32 {
         self.stalls.get(&pair).copied().unwrap_or(0) + u32::from(self.stalled_pair(now) == Some(pair))
     }
 }
 
-fn pair_of(request: &CatchUp) -> (NodeId, NodeId) {
-    (request.target, request.source)
+fn pair_of(request: &CatchUp) -> NodePair {
+    NodePair {
+        target: request.target,
+        source: request.source,
+    }
 }
 
 /// Returns the catch-up that should precede the grant, with its check for `pgctl explain`. `fallback` is the grant that
@@ -146,42 +176,53 @@ pub(super) fn plan(
     fallback: Option<&EpochChange>,
 ) -> Option<(CatchUp, Reason)> {
     let progress = &view.memory.catch_up;
-    let is_preference = fallback.is_some_and(|change| is_good_enough(view, change));
+    let is_optional = fallback.is_some_and(|change| is_good_enough(view, change));
     let preference_expired = progress
         .started
         .is_some_and(|started| view.now.since(started) >= PREFERENCE_TIMEOUT);
-    if is_preference && preference_expired {
+    if is_optional && preference_expired {
         return None;
     }
     let mut possible = possible_requests(view, round);
-    if is_preference {
+    if is_optional {
         possible.retain(|request| is_quick(view, round, request));
     }
-    // With a fallback, two nodes get one attempt. Without one, those that have stalled least are tried again.
+
     let stalls = |request: &CatchUp| progress.stall_count(pair_of(request), view.now);
-    let stall_limits: BTreeSet<u32> = match fallback {
-        Some(_) => BTreeSet::from([0]),
-        None => possible.iter().map(stalls).collect(),
+    let best_with_stalls_up_to = |limit: u32| {
+        let mut allowed = possible.clone();
+        allowed.retain(|request| stalls(request) <= limit);
+        best_request(view, round, &allowed, fallback)
     };
-    let request = stall_limits.into_iter().find_map(|limit| {
-        let allowed: Vec<CatchUp> = possible
-            .iter()
-            .copied()
-            .filter(|it| stalls(it) <= limit)
-            .collect();
-        allowed
-            .chunk_by(|a, b| a.source == b.source)
-            .filter_map(|same_source| best_target(view, round, same_source))
-            .find(|request| fallback.is_none_or(|change| improves_on(change, request.target)))
-    })?;
-    Some((
-        request,
-        describe(view, round, &request, stalls(&request) > 0, fallback),
-    ))
+    let request = if fallback.is_some() {
+        // A grant is possible without a catch-up, so each pair of nodes gets only one attempt.
+        best_with_stalls_up_to(0)?
+    } else {
+        // Keep trying, beginning with the pairs that have stalled least.
+        let stall_counts: BTreeSet<u32> = possible.iter().map(stalls).collect();
+        stall_counts.into_iter().find_map(best_with_stalls_up_to)?
+    };
+    let has_stalled = stalls(&request) > 0;
+    Some((request, describe(view, round, &request, has_stalled, fallback)))
 }
 
-/// Returns whether only a preference speaks against `change`. A loss within `max_lag_bytes` is the configured price of
-/// a quick automatic failover, but a requested change of primary avoids any loss that it can.
+/// Returns the catch-up from the most advanced source that leads to a better grant than `fallback`. `requests` is in
+/// the order of `possible_requests`.
+fn best_request(
+    view: &CoordinatorView<'_>,
+    round: &ReleaseRound,
+    requests: &[CatchUp],
+    fallback: Option<&EpochChange>,
+) -> Option<CatchUp> {
+    requests
+        .chunk_by(|a, b| a.source == b.source)
+        .filter_map(|same_source| best_target(view, round, same_source))
+        .find(|request| fallback.is_none_or(|change| improves_on(change, request.target)))
+}
+
+/// Returns whether `change` is acceptable, so that a catch-up would only allow a preferred node to be promoted. A loss
+/// within `max_lag_bytes` is the configured price of a quick automatic failover, but a requested change of primary
+/// avoids any loss that it can.
 fn is_good_enough(view: &CoordinatorView<'_>, change: &EpochChange) -> bool {
     match change.cause {
         Cause::ManualFailover | Cause::Switchover => change.may_lose_bytes.is_none(),
@@ -195,6 +236,7 @@ fn improves_on(change: &EpochChange, target: NodeId) -> bool {
     target != change.to || change.may_lose_bytes.is_some() || change.cause == Cause::ManualFailover
 }
 
+/// Returns whether the target is known to have at most `PREFERENCE_MAX_BYTES` to receive and replay.
 fn is_quick(view: &CoordinatorView<'_>, round: &ReleaseRound, request: &CatchUp) -> bool {
     let missing = round
         .position_of(request.target)
@@ -245,6 +287,7 @@ fn best_target(view: &CoordinatorView<'_>, round: &ReleaseRound, requests: &[Cat
     for request in requests {
         assumed.released.get_mut(&request.target)?.position = Some(request.end);
     }
+    // This grant is never proposed, so it needs no reason.
     let change = candidate::best_grant(view, &assumed, "").filter(|it| candidate::passes_gate(view, it))?;
     requests
         .iter()

@@ -39,6 +39,8 @@ pub(super) const PLEDGE_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 const LEASE_REPORT_MAX_AGE: Duration = Duration::from_millis(1_000);
 /// After a network outage, a primary that was frozen instead of killed has this long to resume its lease.
 const RESUME_GRACE: Duration = Duration::from_millis(500);
+/// The minimum time between a voter's reply and the next poll.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether the current epoch has ended.
 pub(super) enum Assessment<'a> {
@@ -117,22 +119,16 @@ impl EndedEpoch<'_> {
 /// Determines whether the current epoch, whose lease holder is `holder`, has ended.
 pub(super) fn assess<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Assessment<'a> {
     let next = view.state.epoch.next();
-    // A receipt from before the agent's restart is void once the restarted agent holds the lease.
-    let receipt = view
-        .memory
-        .receipt
-        .filter(|receipt| receipt.epoch == view.state.epoch)
-        .filter(|receipt| {
-            !(holder_is_healthy(view, holder) && is_from_earlier_incarnation(view, receipt, holder))
-        });
+    let receipt = valid_receipt(view, holder);
+    // A round without a receipt or a majority is void once the lease holder is healthy again.
     let round = view.memory.round.as_ref().filter(|round| round.epoch == next);
-    // A round without a majority is void once the lease holder is healthy again.
     let round = round.filter(|round| {
         let released: BTreeSet<NodeId> = round.released.keys().copied().collect();
         receipt.is_some() || view.state.voters.is_majority(&released) || !holder_is_healthy(view, holder)
     });
-    // The epoch that a recovery records never had a primary.
-    if receipt.is_none() && round.is_none() && !view.state.is_recovering() {
+    // A recovery from a lost majority records an epoch that never had a primary, so no lease needs to expire.
+    let is_known_to_have_ended = receipt.is_some() || round.is_some() || view.state.is_recovering();
+    if !is_known_to_have_ended {
         // A new lease holder needs time for its first renewal. No voter is bound to it until then.
         if epoch_just_started(view) {
             return Assessment::Serving;
@@ -149,33 +145,50 @@ pub(super) fn assess<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Asses
     })
 }
 
+/// Returns the fence receipt for the current epoch. One from before a restart of the agent is void once the restarted
+/// agent holds the lease.
+fn valid_receipt(view: &CoordinatorView<'_>, holder: NodeId) -> Option<FenceReceipt> {
+    let receipt = view
+        .memory
+        .receipt
+        .filter(|receipt| receipt.epoch == view.state.epoch)?;
+    let is_void = holder_is_healthy(view, holder) && is_from_earlier_incarnation(view, &receipt, holder);
+    (!is_void).then_some(receipt)
+}
+
 /// Promotes a new primary.
 pub(super) fn replace_primary(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Decision<ClusterAction> {
     if let Some(decision) = delay::delay_failover(view, ended) {
         return decision;
     }
-    // A lease holder that has rejoined under a new node ID is no longer a member, but the history has its name.
-    let grant = view
-        .state
-        .history
-        .back()
-        .filter(|_| view.state.was_removed(ended.holder));
-    let name = grant.map_or_else(|| view.name(ended.holder), |grant| grant.holder_name.clone());
-    // A receipt has a `clean_end`, the server's end of WAL, only after a clean shutdown.
-    let mut why = match ended.receipt.map(|receipt| receipt.clean_end) {
-        Some(Some(end)) => format!("{name} {} at {end}", EpochRecord::CLEAN_SHUTDOWN_MARKER),
-        Some(None) => format!("PostgreSQL on node \"{name}\" was stopped"),
-        None if view.state.is_recovering() => "recovery after a lost majority".to_owned(),
-        None => format!("the lease of node \"{name}\" expired"),
-    };
-    if view.memory.lease_was_withheld {
-        why = format!("{why}, because {}", EpochRecord::UNABLE_TO_SERVE_MARKER);
-    }
+    let why = describe_ending(view, ended);
     let decision = match ended.round {
         None => ended.request_pledges("begin-release"),
         Some(round) => grant_or_wait(view, ended, round, &why),
     };
     stonith::add_power_off(view, ended.holder, ended.round, decision)
+}
+
+/// Describes how the epoch ended, for the cluster's history.
+fn describe_ending(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> String {
+    // A lease holder that has rejoined under a new node ID is no longer a member, but the history has its name.
+    let name = match view.state.history.back() {
+        Some(grant) if view.state.was_removed(ended.holder) => grant.holder_name.clone(),
+        _ => view.name(ended.holder),
+    };
+    let ending = match ended.receipt {
+        // A receipt has a `clean_end`, the server's end of WAL, only after a clean shutdown.
+        Some(receipt) => match receipt.clean_end {
+            Some(end) => format!("{name} {} at {end}", EpochRecord::CLEAN_SHUTDOWN_MARKER),
+            None => format!("PostgreSQL on node \"{name}\" was stopped"),
+        },
+        None if view.state.is_recovering() => "recovery after a lost majority".to_owned(),
+        None => format!("the lease of node \"{name}\" expired"),
+    };
+    if view.memory.lease_was_withheld {
+        return format!("{ending}, because {}", EpochRecord::UNABLE_TO_SERVE_MARKER);
+    }
+    ending
 }
 
 /// Proposes the best grant that the pledges of `round` allow, or waits for more pledges or for a node to catch up.
@@ -186,6 +199,7 @@ fn grant_or_wait(
     why: &str,
 ) -> Decision<ClusterAction> {
     let wait = |rule: &str, reasons: Vec<Reason>| ended.keep_asking(view, round, rule, reasons, None);
+    // `fallback` is the grant that could be proposed instead of catching up, if there is one.
     let catch_up = |fallback: Option<&EpochChange>| {
         let (request, reason) = catch_up::plan(view, round, fallback)?;
         Some(ended.keep_asking(view, round, "wait-for-catch-up", vec![reason], Some(request)))
@@ -206,17 +220,7 @@ fn grant_or_wait(
         return wait("wait-for-the-old-primary", vec![reason]);
     }
     if let Some((rule, node)) = awaited_node(view, round, &change) {
-        let reason = check::TARGET_IS_FURTHEST.waiting(
-            format!(
-                "node \"{}\" has not pledged with its WAL position yet",
-                view.name(node)
-            ),
-            format!(
-                "If it does not pledge in time, node \"{}\" is promoted.",
-                view.name(change.to)
-            ),
-        );
-        return wait(rule, vec![reason]);
+        return wait(rule, vec![missing_pledge_reason(view, node, change.to)]);
     }
     if expects_replies(view, round) {
         // Wait briefly for the responsive nodes: they may have more WAL, and they would enlarge the next synchronous
@@ -232,6 +236,14 @@ fn grant_or_wait(
         reasons: checks.clone(),
         ..Decision::execute("grant-epoch", view.propose_grant(change, &checks))
     })
+}
+
+fn missing_pledge_reason(view: &CoordinatorView<'_>, awaited: NodeId, chosen: NodeId) -> Reason {
+    let (awaited, chosen) = (view.name(awaited), view.name(chosen));
+    check::TARGET_IS_FURTHEST.waiting(
+        format!("node \"{awaited}\" has not pledged with its WAL position yet"),
+        format!("If it does not pledge in time, node \"{chosen}\" is promoted."),
+    )
 }
 
 /// Explains why none of the pledged nodes can replace `holder`.
@@ -298,7 +310,7 @@ fn awaited_node(
     change: &EpochChange,
 ) -> Option<(&'static str, NodeId)> {
     let is_missing = |node: &NodeId| round.position_of(*node).is_none();
-    // These waits have their own time limits.
+    // First, a node that has logical slots or commits which would otherwise be lost. These have their own time limits.
     let keeper = candidate::returning_primary(view).or_else(|| slot_keeper::awaited_standby(view, change));
     if let Some(node) = keeper.filter(is_missing) {
         return Some(("wait-for-the-logical-slots", node));
@@ -310,7 +322,7 @@ fn awaited_node(
     };
     let waited = view.now.since(round.started);
     if let Some(holder) =
-        returning_holder(view, change).filter(|node| is_missing(node) && waited < holder_limit)
+        holder_with_missing_commits(view, change).filter(|node| is_missing(node) && waited < holder_limit)
     {
         return Some(("wait-for-the-old-primary", holder));
     }
@@ -337,7 +349,8 @@ fn switchover_would_lose_commits(
     round: &ReleaseRound,
     change: &EpochChange,
 ) -> Option<Reason> {
-    let holder = returning_holder(view, change).filter(|node| round.position_of(*node).is_none())?;
+    let holder =
+        holder_with_missing_commits(view, change).filter(|node| round.position_of(*node).is_none())?;
     let is_voluntary =
         view.state.is_stopped_by_switchover(holder) && !view.state.switchover.as_ref()?.is_emergency();
     (is_voluntary && change.cause != Cause::ManualFailover).then(|| {
@@ -364,16 +377,17 @@ fn switchover_target(view: &CoordinatorView<'_>, change: &EpochChange) -> Option
 
 /// Returns the old primary if a change that an operator requested would lose commits that it can supply once it runs as
 /// a standby.
-fn returning_holder(view: &CoordinatorView<'_>, change: &EpochChange) -> Option<NodeId> {
+fn holder_with_missing_commits(view: &CoordinatorView<'_>, change: &EpochChange) -> Option<NodeId> {
     let holder = change.receipt?.node;
     let pg = view.fresh_report(holder)?.pg.as_ref()?;
-    let restarts = (view.state.pause.is_none() || view.state.is_stopped_by_switchover(holder))
-        && !view.state.fenced.contains_key(&holder)
-        && view.state.was_granted_with(pg.data)
+    // During a pause, its agent starts only a server that a switchover has stopped.
+    let agent_starts_it = (view.state.pause.is_none() || view.state.is_stopped_by_switchover(holder))
+        && !view.state.fenced.contains_key(&holder);
+    let has_its_data = view.state.was_granted_with(pg.data)
         && !matches!(pg.server, Server::NoData | Server::Unusable { .. });
+    let can_supply_wal = agent_starts_it && has_its_data && view.state.supports_catch_up();
     let is_requested = change.cause == Cause::ManualFailover || view.state.switchover.is_some();
-    let accepts_loss = is_requested && change.may_lose_bytes.is_some();
-    (accepts_loss && restarts && view.state.supports_catch_up()).then_some(holder)
+    (is_requested && change.may_lose_bytes.is_some() && can_supply_wal).then_some(holder)
 }
 
 /// Returns whether the coordinator has known the current epoch for less than the duration of a promise.
@@ -437,10 +451,10 @@ fn poll_voters_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterA
         .memory
         .bound
         .values()
-        .any(|(at, _)| view.now.since(*at) < Duration::from_millis(100));
-    if polled_recently
-        || !(local_bound == Some(Duration::ZERO) || view.state.voters.is_majority(&unbound_by_report))
-    {
+        .any(|(at, _)| view.now.since(*at) < POLL_INTERVAL);
+    let may_have_expired =
+        local_bound == Some(Duration::ZERO) || view.state.voters.is_majority(&unbound_by_report);
+    if polled_recently || !may_have_expired {
         return None;
     }
     let reason = check::LEASE_OVER.waiting(

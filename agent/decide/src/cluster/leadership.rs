@@ -4,6 +4,10 @@
 //! node without that link is *stranded*, and the members that hear it list it in their reports. The leader hands its
 //! role to such a member if writes depend on the stranded node, unless that would disturb a change of primary. Safety
 //! does not depend on which node leads.
+//!
+//! The *lease* is the primary's time-limited permission to write, and `state.holder` is the node that has it. In a
+//! failover, the leader collects the nodes' WAL positions (a *release round*), may let the best candidate *catch up*
+//! from another node, and then proposes the *grant*, the log entry that names the next primary.
 
 use super::candidate::{best_grant, passes_gate};
 use super::failover::holder_is_healthy;
@@ -44,7 +48,8 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
     )
 }
 
-/// Chooses the next suitable voter after this one, which tries each in turn if several links are cut.
+/// Chooses the suitable voter whose ID follows this node's, wrapping around. If several links are cut, successive
+/// leaders therefore try each voter in turn.
 fn choose_transfer(view: &CoordinatorView<'_>) -> Option<Transfer> {
     let reporting = view.reports.reports.keys().copied();
     reporting
@@ -65,14 +70,15 @@ fn is_cut_off(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     match recent_report(view, node) {
         // If only the leader's connections fail, the node's reports arrive, and it lists itself.
         Some(report) => report.stranded.contains(&node),
-        // A new leader may know the node only from the reports that it received before its election.
+        // A new leader may know the node only from the reports that it received before its election. If its own report
+        // lists the node as stranded, it has heard that node, so the link works.
         None => !recent_report(view, view.me).is_some_and(|own| own.stranded.contains(&node)),
     }
 }
 
 /// Writes depend on the primary, and on every member while commits may be blocked.
 fn writes_depend_on(view: &CoordinatorView<'_>, node: NodeId) -> bool {
-    view.state.members.contains_key(&node) && (view.state.holder == Some(node) || !commits(view))
+    view.state.members.contains_key(&node) && (view.state.holder == Some(node) || !primary_can_commit(view))
 }
 
 fn recent_report<'a>(view: &'a CoordinatorView<'_>, node: NodeId) -> Option<&'a NodeReport> {
@@ -86,10 +92,12 @@ fn is_completing_failover(view: &CoordinatorView<'_>) -> bool {
     let Some(round) = &view.memory.round else {
         return false;
     };
-    let (catch_up, is_recent) = (&view.memory.catch_up, |at| view.now.since(at) < GRANT_GRACE);
+    let catch_up = &view.memory.catch_up;
+    let is_recent = |at| view.now.since(at) < GRANT_GRACE;
     if catch_up.requested().is_some() {
         return is_recent(round.started) || catch_up.last_advance().is_some_and(is_recent);
     }
+    // This grant is never proposed, so it needs no reason.
     is_recent(round.started) && best_grant(view, round, "").is_some_and(|change| passes_gate(view, &change))
 }
 
@@ -97,10 +105,12 @@ fn is_completing_failover(view: &CoordinatorView<'_>) -> bool {
 /// fails, the next leader must begin with the failover, or it would hand leadership back for that node's sake.
 fn awaits_lease(view: &CoordinatorView<'_>) -> bool {
     let (state, memory) = (&view.state, &view.memory);
+    // `promotion` is set once the new primary accepts writes.
     let Some(holder) = state.holder.filter(|_| state.promotion.is_none()) else {
         return false;
     };
-    // The attempt lasts two leases. No release round ends it in a paused cluster, or during a restore.
+    // The primary tries for two lease durations, which three voter promises outlast. This limit is needed because no
+    // release round ends the wait in a paused cluster, or during a restore.
     let attempt_limit = 3 * state.settings.timing.promise();
     let is_new = memory
         .epoch_since
@@ -113,7 +123,7 @@ fn awaits_lease(view: &CoordinatorView<'_>) -> bool {
 }
 
 /// Returns whether the primary is known to have its lease and enough synchronous standbys, with no change pending.
-fn commits(view: &CoordinatorView<'_>) -> bool {
+fn primary_can_commit(view: &CoordinatorView<'_>) -> bool {
     let state = &view.state;
     let Some((holder, rule)) = state.holder.zip(state.sync_rule()) else {
         return false;
@@ -121,8 +131,12 @@ fn commits(view: &CoordinatorView<'_>) -> bool {
     let server = view
         .fresh_report(holder)
         .and_then(|report| Some(&report.pg.as_ref()?.server));
-    let has_standbys = matches!(server, Some(Server::Primary(primary))
-        if (&state.members_streaming(&primary.standbys) & &rule.members).len() >= rule.k as usize);
+    let Some(Server::Primary(primary)) = server else {
+        return false;
+    };
+    // Commits wait for `k` of the rule's members.
+    let streaming = state.members_streaming(&primary.standbys);
+    let has_standbys = streaming.intersection(&rule.members).count() >= rule.k as usize;
     has_standbys
         && state.promotion.is_some()
         && state.manual_failover.is_none()

@@ -1,5 +1,10 @@
 //! The coordinator's memory as the agent holds it. The agent reports what has happened, and only this crate decides
 //! what is remembered of it.
+//!
+//! The *coordinator* is the part of the Raft leader that runs failovers. An *epoch* is a numbered period with one
+//! primary, its *lease holder*. A voter's *promise* keeps it from supporting the next epoch for a fixed time. In a
+//! *release round*, each node *pledges* to the next epoch: it durably abandons the old primary, and reports its WAL
+//! position.
 
 use super::{CoordinatorMemory, PrimaryWalReport, StonithProgress};
 use agent_core::cluster::{CatchUp, ClusterState, Release};
@@ -100,7 +105,10 @@ impl Memory {
     /// Records that the agent begins to power off the lease holder of `epoch`. Returns `false` if it already does.
     pub fn begin_power_off(&mut self, epoch: Epoch) -> bool {
         if let Some(progress) = self.power_off_in(epoch) {
-            return progress.ended.take().is_some();
+            // `ended` is `None` while an attempt is in progress.
+            let was_idle = progress.ended.is_some();
+            progress.ended = None;
+            return was_idle;
         }
         self.0.stonith = Some(StonithProgress {
             epoch,

@@ -171,6 +171,10 @@ pub enum ClusterAction {
     TransferLeadership { to: NodeId },
 }
 
+/// The feature level (protocol version) from which a grant has the durations of its steps. Older agents would drop
+/// them.
+const STEP_DURATIONS_LEVEL: u64 = 3;
+
 /// A procedure fails if a node that it needs has not reported for this long.
 const NODE_LOST_AFTER: Duration = Duration::from_secs(300);
 
@@ -283,19 +287,28 @@ impl CoordinatorView<'_> {
     /// Returns the action that proposes a grant, with the checks that it passed.
     fn propose_grant(&self, change: EpochChange, checks: &[Reason]) -> ClusterAction {
         let mut change = change.with_gate_decision(&self.state, checks);
-        // Agents below feature level (protocol version) 3 would drop the field.
-        if let Some(decided) = change.decided.as_mut().filter(|_| self.state.level >= 3) {
+        if let Some(decided) = change.decided.as_mut()
+            && self.state.level >= STEP_DURATIONS_LEVEL
+        {
             decided.steps = self.step_durations();
-            let clean_end = change.receipt.and_then(|it| it.clean_end);
-            // No report may have followed the promotion, whose gap for logical consumers moved the end far ahead.
-            let first_write = self.state.promotion.map(|it| it.lsn);
-            let end = self.memory.primary_wal.end.max(clean_end).map(|it| it.lsn);
-            // A standby alone does not show the end: its upstream may be another standby, or may never have answered.
-            let is_known = self.memory.primary_wal.reported_at.is_some() || clean_end.is_some();
-            let is_recorded = self.state.level >= agent_core::cluster::CHANGE_LEVEL;
-            decided.previous_end = end.max(first_write).filter(|_| is_known && is_recorded);
+            decided.previous_end = self.previous_wal_end(change.receipt);
         }
         ClusterAction::Propose(Command::ChangeEpoch(Box::new(change)))
+    }
+
+    /// Returns the end of the old primary's WAL for a grant; `None` if it is unknown, or older agents would drop it.
+    fn previous_wal_end(&self, receipt: Option<FenceReceipt>) -> Option<Lsn> {
+        let estimate = &self.memory.primary_wal;
+        let clean_end = receipt.and_then(|receipt| receipt.clean_end);
+        // A standby alone does not show the end: its upstream may be another standby, or may never have answered.
+        let primary_has_reported = estimate.reported_at.is_some() || clean_end.is_some();
+        if !primary_has_reported || self.state.level < agent_core::cluster::CHANGE_LEVEL {
+            return None;
+        }
+        let reported_end = estimate.end.max(clean_end).map(|end| end.lsn);
+        // A promotion can skip far ahead in the WAL to protect logical consumers, and no report may have followed it.
+        let first_write = self.state.promotion.map(|promotion| promotion.lsn);
+        reported_end.max(first_write)
     }
 
     /// Returns the names and durations, in milliseconds, of the steps that have led to a grant. A step is omitted if
@@ -308,20 +321,20 @@ impl CoordinatorView<'_> {
         let Some(round) = &self.memory.round else {
             return Vec::new();
         };
-        let first_step = match self.memory.switchover_since {
-            Some(since) => Some(("shutdown", since)),
-            None => self
-                .memory
-                .primary_wal
-                .renewed_at
-                .filter(|_| self.memory.receipt.is_none())
-                .map(|at| ("lease expiration", at)),
+        let first_step = match (self.memory.switchover_since, self.memory.primary_wal.renewed_at) {
+            (Some(since), _) => Some(("shutdown", since)),
+            (None, Some(renewed_at)) if self.memory.receipt.is_none() => {
+                Some(("lease expiration", renewed_at))
+            }
+            (None, _) => None,
         };
-        let first_step =
-            first_step.and_then(|(name, since)| Some((name, round.started.0.checked_sub(since.0)?)));
-        let steps = first_step
-            .into_iter()
-            .chain([("pledges", self.now.0.saturating_sub(round.started.0))]);
-        steps.map(|(name, ms)| (name.to_owned(), ms)).collect()
+        let mut steps = Vec::new();
+        if let Some((name, since)) = first_step
+            && let Some(ms) = round.started.0.checked_sub(since.0)
+        {
+            steps.push((name.to_owned(), ms));
+        }
+        steps.push(("pledges".to_owned(), self.now.0.saturating_sub(round.started.0)));
+        steps
     }
 }

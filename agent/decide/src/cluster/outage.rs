@@ -1,4 +1,8 @@
 //! Explains in the agent's log why the cluster has no primary. Nothing here affects a decision.
+//!
+//! A *check* (`Reason`) is one condition that `pgctl explain` shows. It is `open` if it passed, and `found` is its
+//! detail. `holder` is the node that was chosen as primary for the current *epoch*. It must keep renewing its *lease*
+//! with the voters, each of which then *promises* to support no other primary for a fixed time.
 
 use super::failover::{self, Assessment, PLEDGE_RETRY_INTERVAL};
 use super::{ClusterAction, CoordinatorView};
@@ -72,16 +76,16 @@ fn failover_blocker(view: &CoordinatorView<'_>, decision: &Decision<ClusterActio
 /// Explains why the node that was granted the epoch does not accept writes yet.
 fn promotion_blocker(view: &CoordinatorView<'_>, holder: NodeId) -> Blocker {
     let name = view.name(holder);
-    let reasons = view.fresh_report(holder).map(|report| report.explain.as_slice());
-    let detail = match reasons.map(|reasons| reasons.iter().find(|reason| !reason.open)) {
-        Some(Some(reason)) => {
-            let found = format!("node \"{name}\": {}", reason.found);
-            return Blocker::until_resolved(Reason {
-                found,
-                ..reason.clone()
-            });
-        }
-        Some(None) => format!("node \"{name}\" is being promoted, or its first commit waits for a standby"),
+    let report = view.fresh_report(holder);
+    if let Some(blocked) = report.and_then(|report| report.explain.iter().find(|reason| !reason.open)) {
+        let found = format!("node \"{name}\": {}", blocked.found);
+        return Blocker::until_resolved(Reason {
+            found,
+            ..blocked.clone()
+        });
+    }
+    let detail = match report {
+        Some(_) => format!("node \"{name}\" is being promoted, or its first commit waits for a standby"),
         None => format!("node \"{name}\" was chosen as primary, but is not reporting"),
     };
     let hint = format!("Wait for node \"{name}\". Another node is chosen if its lease expires.");
@@ -112,11 +116,18 @@ fn expiring_lease(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Blocker>
 /// Decides when a blocker is logged: when a new check has lasted for a moment, and periodically.
 #[derive(Debug, Clone, Default)]
 pub struct OutageLog {
+    /// When the outage began.
     since: Option<MonoTime>,
-    /// Since when the current check has been blocking, and its ID.
-    current: Option<(MonoTime, String)>,
-    /// The time and the check ID of the last line.
-    logged: Option<(MonoTime, String)>,
+    /// The check that is blocking, and when it began to.
+    current: Option<TimedCheck>,
+    /// The check in the last log line, and when that was written.
+    logged: Option<TimedCheck>,
+}
+
+#[derive(Debug, Clone)]
+struct TimedCheck {
+    id: String,
+    at: MonoTime,
 }
 
 impl OutageLog {
@@ -128,19 +139,23 @@ impl OutageLog {
         };
         let start = *self.since.get_or_insert(now);
         let outage = now.since(start);
-        self.current.take_if(|(_, id)| *id != blocker.check.id);
-        let blocks_since = self
-            .current
-            .get_or_insert_with(|| (now, blocker.check.id.clone()))
-            .0;
-        let is_new = self.logged.as_ref().is_none_or(|(_, id)| *id != blocker.check.id);
-        let last_line = self.logged.as_ref().map_or(start, |(at, _)| *at);
+        let id = &blocker.check.id;
+        let check_now = || TimedCheck {
+            id: id.clone(),
+            at: now,
+        };
+        // Another check restarts the time.
+        self.current.take_if(|current| current.id != *id);
+        let blocks_since = self.current.get_or_insert_with(check_now).at;
+
+        let is_new = self.logged.as_ref().is_none_or(|logged| logged.id != *id);
+        let last_line = self.logged.as_ref().map_or(start, |logged| logged.at);
         let is_due =
             (is_new && now.since(blocks_since) >= BRIEF_CHECK) || now.since(last_line) >= REPEAT_INTERVAL;
         if outage < QUIET_PERIOD || !is_due {
             return None;
         }
-        self.logged = Some((now, blocker.check.id.clone()));
+        self.logged = Some(check_now());
         Some(outage)
     }
 }

@@ -7,6 +7,9 @@
 //! A *grant* is the log entry that starts an *epoch*, a numbered period in which only one node (`state.holder`) may be
 //! primary. The *granted history* is the timeline history that those primaries have written. A node's `pledge` is the
 //! latest epoch that it has committed to, and its `lineage` the latest one whose history is known to contain its WAL.
+//!
+//! The *packet filter* is the node's optional firewall table, which can reset connections to the server's port. A
+//! server is *admitted* once the rule no longer applies to it.
 
 use super::{Conf, Decision, NodeAction, NodeMemory, NodeView};
 use agent_core::catalog::check;
@@ -42,12 +45,15 @@ impl NodeMemory {
         if self.restored.is_some() || state.is_standby_cluster() {
             return false;
         }
-        let is_uncompared =
+        let own_wal_is_unverified =
             own_grant(state, me, pg).is_some_and(|grant| !self.is_in_granted_history(state, grant, pg));
-        // An outdated state lacks the grant, but the node's own files show a later epoch.
-        let is_unknown = Some(pledge).max(self.lineage) > Some(state.epoch)
-            && pg.control.is_some_and(|it| it.newest_timeline() > state.timeline);
-        is_uncompared || is_unknown || pg.diverged.is_some()
+        // An outdated state lacks the node's grant, but its own files show a later epoch and timeline.
+        let knows_later_epoch =
+            pledge > state.epoch || self.lineage.is_some_and(|lineage| lineage > state.epoch);
+        let has_later_timeline = pg.control.is_some_and(|it| it.newest_timeline() > state.timeline);
+        let may_lack_own_grant = knows_later_epoch && has_later_timeline;
+        // `diverged` marks data that was written to without a grant.
+        own_wal_is_unverified || may_lack_own_grant || pg.diverged.is_some()
     }
 
     /// Returns whether the WAL that this node wrote as the primary of `grant` is known to be in the granted history.
@@ -77,10 +83,11 @@ impl NodeView<'_> {
             .may_have_discarded_commits(&self.state, self.me, self.pledge, &self.pg)
     }
 
-    /// Returns whether the rule applies, and not to a primary whose epoch continues.
+    /// Returns whether the server must reject clients. The primary of an epoch that has not ended never does.
     fn awaits_admission(&self) -> bool {
-        let has_ended = self.state.holder != Some(self.me) || self.lease.fenced >= self.state.epoch;
-        has_ended && self.may_have_discarded_commits()
+        // `lease.fenced` is the latest epoch in which this node has stopped its server.
+        let is_current_primary = self.state.holder == Some(self.me) && self.lease.fenced < self.state.epoch;
+        !is_current_primary && self.may_have_discarded_commits()
     }
 
     /// Returns whether a standby is fetching WAL from another node in a failover, so that it may need this node's.
@@ -96,17 +103,27 @@ impl NodeView<'_> {
         self.conf.as_ref().is_none_or(|conf| conf.refuse_clients)
     }
 
-    /// Returns whether the server must not listen on its port. It listens while a failover may need its WAL.
+    /// Returns whether the server must not listen on its port, because no packet filter can close it. The server
+    /// listens while a failover may need its WAL: until it has a successor, unless its data has diverged and is of no
+    /// use.
     fn needs_socket_only(&self) -> bool {
+        if self.lease.has_packet_filter || !self.awaits_admission() {
+            return false;
+        }
+        self.has_successor() || self.pg.diverged.is_some()
+    }
+
+    /// Returns whether another node has been chosen as primary, according to the state or to that node's own report.
+    fn has_successor(&self) -> bool {
         let epoch = self.state.epoch;
-        let has_successor = self.state.holder != Some(self.me) && self.pledge <= epoch;
-        let has_unknown_successor = self
+        let is_failing_over = self.pledge > epoch;
+        let state_names_successor = self.state.holder != Some(self.me) && !is_failing_over;
+        // In a report, `holder` is the state of that node's own lease.
+        let peer_has_later_lease = self
             .peers
             .iter()
-            .any(|peer| peer.holder.is_some_and(|it| it.epoch > epoch));
-        !self.lease.has_packet_filter
-            && self.awaits_admission()
-            && (has_successor || has_unknown_successor || self.pg.diverged.is_some())
+            .any(|peer| peer.holder.is_some_and(|lease| lease.epoch > epoch));
+        state_names_successor || peer_has_later_lease
     }
 
     /// Returns whether the packet filter should refuse all connections. No primary exists while a standby catches up, so
@@ -130,7 +147,8 @@ pub(super) fn reopen_port(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         .then(|| Decision::execute("restart-to-listen", NodeAction::Stop))
 }
 
-/// Without a packet filter, keeps a server down that would have to listen while this node could not learn of a new primary.
+/// Keeps a former primary stopped while its port would be open to clients, and fewer than a majority of the voters
+/// report. It could not learn of a new primary then, so it would never close the port.
 pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> Decision<NodeAction> {
     if view.lease.has_packet_filter || !view.awaits_admission() || view.needs_socket_only() {
         return decision;
@@ -151,7 +169,8 @@ pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> D
     }
 }
 
-/// Applies the rule to each start and to a standby that is left waiting, whoever started it, also in a paused cluster.
+/// Applies the rule to each start, and to a running standby that has no upstream and no other action pending. This
+/// includes a server that an operator has started, and applies in a paused cluster too.
 pub(super) fn enforce(view: &NodeView<'_>, decision: Decision<NodeAction>) -> Decision<NodeAction> {
     let decision = adapt_to_socket_only(view, decision);
     let is_disconnected = matches!(&view.pg.server, Server::Standby(standby) if standby.upstream.is_none());
@@ -163,7 +182,9 @@ pub(super) fn enforce(view: &NodeView<'_>, decision: Decision<NodeAction>) -> De
         "It accepts them again once it follows the primary. The other checks show what blocks that.",
     ));
     let conf = view.without_upstream();
-    if view.needs_socket_only() && !view.pg.socket_only && view.state.promotion.is_some() {
+    // `promotion` is set once the new primary accepts writes.
+    let must_close_port = view.needs_socket_only() && !view.pg.socket_only && view.state.promotion.is_some();
+    if must_close_port {
         decision.then(NodeAction::StartSocketOnly { conf })
     } else if view.conf.as_ref().is_none_or(|conf| !conf.refuse_clients) {
         decision.then(NodeAction::Configure { conf, lineage: None })
@@ -179,7 +200,8 @@ fn adapt_to_socket_only(view: &NodeView<'_>, mut decision: Decision<NodeAction>)
     {
         decision.actions = vec![NodeAction::StartSocketOnly { conf: conf.clone() }];
     }
-    // The server restarts next, so it must not become synchronous, or receive WAL whose replay is delayed.
+    // A `Configure` with a `lineage` admits the server and gives it an upstream. On its socket only, it restarts next
+    // to listen again. Until then it gets no upstream, so that it neither becomes synchronous nor receives delayed WAL.
     if let [
         NodeAction::Configure {
             conf,

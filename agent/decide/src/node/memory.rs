@@ -4,6 +4,9 @@
 //! [`Memory::record`]. Both therefore run the same bookkeeping.
 //!
 //! An *epoch* is a numbered period in which only one node, its *lease holder*, may be primary.
+//!
+//! The *lease* is its time-limited permission to write. A *job* is a long operation on the data directory, such as a
+//! copy or rewind. The *client gate* is open while this node accepts writes.
 
 use super::streaming::{Streaming, StreamingState};
 use super::{CopySource, Effect, LeaseView, RestoredData, StallDetector, StandbyLiveness};
@@ -89,7 +92,9 @@ pub struct NodeMemory {
     pub(super) streaming: StreamingState,
     /// The epoch of the last observation.
     epoch: Epoch,
+    /// The copy of what is on disk. `apply_stored` derives `lineage`, `rewind_incomplete` and `needs_wal` from it.
     stored: DataState,
+    /// This agent is running a rewind, so that `stored.broken` does not mean an interrupted one.
     is_rewinding: bool,
     rewind_failures: RewindFailures,
     /// The source of the last copy, kept until the standby streams steadily.
@@ -138,6 +143,7 @@ pub struct Observation<'a> {
 /// The result of an action, a job or an operator's request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Outcome {
+    /// These facts were written to disk.
     Stored(DataState),
     /// The marker of an in-place restore was stored or removed.
     RestoreMarked(Option<RestoredData>),
@@ -151,7 +157,9 @@ pub enum Outcome {
     Copied(Option<CopySource>),
     CopyFailed(Option<CopySource>),
     DataSetAside,
+    /// The files of the timelines after the standby's end of WAL were set aside.
     TimelinesForgotten,
+    /// The logical slots from before the cluster became a standby cluster were removed.
     StrandedSlotsRemoved,
     JobSucceeded,
     JobFailed,
@@ -166,10 +174,12 @@ pub enum Outcome {
     ShutdownHastened(Option<i32>),
     /// The node accepts writes in this epoch, or in none.
     ClientGate(Option<Epoch>),
+    /// The WAL marker for a new synchronous rule was written at this LSN.
     SyncMarked(SyncRule, Lsn),
     /// The primary is ready for this switchover, or for none.
     Prepared(Option<RequestId>),
     ReinitRequested(bool),
+    /// A server that is running at bootstrap may be adopted without a restart.
     AdoptionAllowed,
     /// A side task has failed with this error, or has succeeded.
     SideTask(Effect, Option<String>),
@@ -216,26 +226,29 @@ impl Memory {
             ..
         } = *seen;
         let memory = &mut self.0;
-        if std::mem::replace(&mut memory.epoch, state.epoch) != state.epoch {
+        if memory.epoch != state.epoch {
+            memory.epoch = state.epoch;
             memory.forget_epoch();
         }
         let is_primary = matches!(pg.server, Server::Primary(_));
         if !seen.is_busy && (is_primary || matches!(pg.server, Server::Standby(_))) {
             memory.stopped_by_agent = false;
         }
+        // A WAL marker is valid only for the synchronous rule for which it was written.
         memory
             .sync_mark
             .take_if(|(rule, _)| Some(&*rule) != state.sync_rule());
         memory.removed = seen.is_removed;
         memory.stall.track(pg, lease, seen.idle, now);
-        let since = |since: Option<MonoTime>, holds: bool| holds.then(|| since.unwrap_or(now));
-        memory.slots_ready_since = since(memory.slots_ready_since, pg.missing_slots.at_start);
-        memory.primary_since = since(memory.primary_since, is_primary);
+        // Returns since when a condition has held without interruption, given the `earlier` result.
+        let true_since = |earlier: Option<MonoTime>, holds: bool| holds.then(|| earlier.unwrap_or(now));
+        memory.slots_ready_since = true_since(memory.slots_ready_since, pg.missing_slots.at_start);
+        memory.primary_since = true_since(memory.primary_since, is_primary);
         match &pg.server {
             Server::Primary(primary) if state.holder == Some(seen.me) => {
                 memory.track_standbys(state, primary, seen.reports, seen.lease_left, now);
                 let has_lease = (lease.valid || lease.suspended) && lease.epoch == state.epoch;
-                memory.adopting_since = since(memory.adopting_since, !has_lease);
+                memory.adopting_since = true_since(memory.adopting_since, !has_lease);
             }
             Server::Standby(standby) => memory.track_streaming(standby, now),
             _ => {
@@ -245,6 +258,7 @@ impl Memory {
         }
     }
 
+    /// Updates the memory with the result of an action.
     pub fn record(&mut self, outcome: Outcome, now: MonoTime) {
         let memory = &mut self.0;
         match outcome {
@@ -254,7 +268,8 @@ impl Memory {
             Outcome::Rewound => memory.diverged = None,
             Outcome::RewindFailed(epoch) => memory.count_rewind_failure(epoch),
             Outcome::FoundDiverged(epoch) => {
-                // The standby was rewound, or seemed not to need it, and is still beyond the fork.
+                // If the data counted as compatible, it was rewound or seemed not to need that, and is still beyond
+                // the fork. That counts as a failed rewind.
                 if memory.lineage == Some(epoch) {
                     memory.count_rewind_failure(epoch);
                 }
@@ -318,6 +333,7 @@ impl NodeMemory {
         pg
     }
 
+    /// Updates the fields that are derived from `stored`. Call it after `stored` or `is_rewinding` has changed.
     fn apply_stored(&mut self) {
         self.lineage = self.stored.lineage;
         self.rewind_incomplete = self.stored.broken && !self.is_rewinding;

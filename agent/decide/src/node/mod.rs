@@ -180,16 +180,22 @@ impl Conf {
                 .following
                 .as_ref()
                 .is_some_and(|site| site.phase == SitePhase::Following),
-            // A node that is being promoted or restored must not delay its replay.
-            apply_delay_ms: match state.holder {
-                // Zero would keep the operator's own delay.
-                _ if state.restores.running.as_ref().is_some_and(|it| it.node == node) => 1,
-                Some(holder) if holder == node => 0,
-                _ if state.recovers_from(node) => 1,
-                _ => state.delay_ms(node),
-            },
+            apply_delay_ms: apply_delay_ms(state, node),
             settings: state.settings.postgres.clone(),
         }
+    }
+}
+
+/// The `apply_delay_ms` that suspends any delay. Zero would keep a delay that the operator has configured.
+const SUSPENDED_DELAY_MS: u64 = 1;
+
+/// Returns the replay delay of `node`. A node that is being promoted or restored must not delay its replay.
+fn apply_delay_ms(state: &ClusterState, node: NodeId) -> u64 {
+    match state.holder {
+        _ if state.restores.running.as_ref().is_some_and(|it| it.node == node) => SUSPENDED_DELAY_MS,
+        Some(holder) if holder == node => 0,
+        _ if state.recovers_from(node) => SUSPENDED_DELAY_MS,
+        _ => state.delay_ms(node),
     }
 }
 
@@ -352,46 +358,52 @@ fn decide_with_divergence(
     view: &NodeView<'_>,
     release: Option<Decision<NodeAction>>,
 ) -> Decision<NodeAction> {
-    // If the server was writable without a grant, its data has diverged. `divergence` then describes the evidence.
-    let divergence = ungranted_write(view);
-    let is_down = view.pg.server == Server::Down && release.is_none();
-    let is_standby = matches!(view.pg.server, Server::Standby(_)) && release.is_none();
-    match divergence {
-        // The timeline's number suggests that the data is compatible, so no other decision may come first.
-        Some(why) if (is_down || is_standby) && foreign_timeline(view).is_some() => {
-            Decision::execute("written-without-a-grant", NodeAction::MarkDiverged { why })
+    let Some(why) = ungranted_write(view) else {
+        return release.unwrap_or_else(|| decide_by_role(view));
+    };
+    if release.is_none() {
+        let is_down = view.pg.server == Server::Down;
+        let is_standby = matches!(view.pg.server, Server::Standby(_));
+        // The data is on a manual promotion's timeline, whose number suggests that it is compatible. So no other
+        // decision may come first.
+        if (is_down || is_standby) && foreign_timeline(view).is_some() {
+            return Decision::execute("written-without-a-grant", NodeAction::MarkDiverged { why });
         }
-        // A grant that this agent has not seen yet may explain why the server was writable. Do not start the server
-        // meanwhile, because a start as a standby would erase the evidence.
-        Some(why) if is_down && !has_seen_all_grants(view) => {
-            let reason = check::NEWEST_EPOCH_KNOWN.blocked(
-                format!(
-                    "{why} known to this agent (pledged epoch: {}, latest known epoch: {})",
-                    view.pledge, view.state.epoch
-                ),
-                "Start the other agents, so that this agent receives the current cluster state or the \
-                 pledged epoch is granted.",
-            );
-            let decision = Decision::wait("wait-for-the-newest-epoch", reason);
-            // Catch up by writing a marker to the log: once this agent has applied `RecordAgentStart`, it has seen all
-            // earlier grants. That command needs feature level (protocol version) 2 on all agents.
-            match view.state.level {
-                0 | 1 => decision,
-                _ => decision.then(NodeAction::Propose(Command::RecordAgentStart {
-                    node: view.me,
-                    start: view.memory.incarnation,
-                })),
-            }
+        if is_down {
+            return mark_stopped_server(view, why);
         }
-        Some(why) if is_down => {
-            Decision::execute("written-without-a-grant", NodeAction::MarkDiverged { why })
-        }
-        // Stop the server first, then mark the data directory.
-        Some(why) if has_seen_all_grants(view) => release
-            .unwrap_or_else(|| decide_by_role(view))
-            .then(NodeAction::MarkDiverged { why }),
-        // Do not mark the data yet, because a grant may still be missing from this agent's state.
-        Some(_) | None => release.unwrap_or_else(|| decide_by_role(view)),
+    }
+    // Stop the server first. Then mark the data, unless a grant may still be missing from this agent's state.
+    let decision = release.unwrap_or_else(|| decide_by_role(view));
+    match has_seen_all_grants(view) {
+        true => decision.then(NodeAction::MarkDiverged { why }),
+        false => decision,
+    }
+}
+
+/// Marks the data of a stopped server as diverged, once no unseen grant can explain why it was writable. The server is
+/// not started meanwhile, because a start as a standby would erase the evidence, which `why` describes.
+fn mark_stopped_server(view: &NodeView<'_>, why: String) -> Decision<NodeAction> {
+    if has_seen_all_grants(view) {
+        return Decision::execute("written-without-a-grant", NodeAction::MarkDiverged { why });
+    }
+    let reason = check::NEWEST_EPOCH_KNOWN.blocked(
+        format!(
+            "{why} known to this agent (pledged epoch: {}, latest known epoch: {})",
+            view.pledge, view.state.epoch
+        ),
+        "Start the other agents, so that this agent receives the current cluster state or the \
+         pledged epoch is granted.",
+    );
+    let decision = Decision::wait("wait-for-the-newest-epoch", reason);
+    // Once this agent has applied its own `RecordAgentStart`, it has seen all earlier grants. That command needs
+    // feature level (protocol version) 2 on all agents.
+    match view.state.level {
+        0 | 1 => decision,
+        _ => decision.then(NodeAction::Propose(Command::RecordAgentStart {
+            node: view.me,
+            start: view.memory.incarnation,
+        })),
     }
 }
 
@@ -485,10 +497,10 @@ impl NodeView<'_> {
     /// Returns the basis of the configuration of a server whose WAL is in the granted history.
     fn admitted_conf(&self) -> Conf {
         let conf = Conf::without_upstream(&self.state, self.me);
-        // The block would cut off the standby of an outdated agent.
-        let is_passable = || !self.peers.iter().any(|peer| peer.predates_login_block());
+        // The login block would cut off the standby of an outdated agent.
+        let all_agents_support_it = || !self.peers.iter().any(|peer| peer.predates_login_block());
         Conf {
-            login_block: conf.login_block.filter(|_| is_passable()),
+            login_block: conf.login_block.filter(|_| all_agents_support_it()),
             ..conf
         }
     }

@@ -1,6 +1,10 @@
 //! This node's part in a rolling restart, and in the switchover that moves or restarts its primary.
 //!
 //! Neither depends on a session with the server, because an operator often requests them when logins fail.
+//!
+//! The nodes of a rolling restart take *turns*. The primary's node holds the *lease*, the time-limited permission to
+//! write during one numbered *epoch*. A restart *in place* is a switchover from the primary to itself, which keeps
+//! both. To *fence* a server is to kill it and end its epoch.
 
 use super::{Conf, NodeAction, NodeView, unhealthy};
 use crate::Decision;
@@ -62,6 +66,7 @@ pub(super) fn record_resumption(view: &NodeView<'_>, primary: &PrimaryView) -> O
     Some(NodeAction::Propose(Command::Restart {
         request: None,
         action,
+        // The caller sets the time.
         at: WallTime(0),
     }))
 }
@@ -83,32 +88,40 @@ pub(super) fn start_delay(view: &NodeView<'_>) -> Option<Duration> {
     Some(REQUESTED_START_DELAY.saturating_sub(since_crash)).filter(|left| !left.is_zero())
 }
 
-/// Adds the preparation of a switchover to the lease holder's `decision`, if that lacks it because the server cannot be
+/// Adds the checkpoint that precedes a switchover to the primary's `decision`. That lacks it if the server cannot be
 /// observed or configured, or has not made its first commit.
 pub(super) fn prepare_switchover(
     view: &NodeView<'_>,
     mut decision: Decision<NodeAction>,
 ) -> Decision<NodeAction> {
-    let epoch = view.state.epoch;
-    let unprepared = view.state.switchover.as_ref().filter(|running| {
-        (running.from, running.epoch, running.phase) == (view.me, epoch, SwitchoverPhase::Preparing)
-            && view.memory.checkpoint_for.as_ref() != Some(&running.request)
-    });
-    let has_lease = view.lease.valid && view.lease.epoch == epoch && view.lease.fenced < epoch;
+    let Some(request) = unprepared_switchover(view) else {
+        return decision;
+    };
+    // `lease.fenced` is the latest epoch in which this node has stopped its server.
+    let has_lease = view.has_lease() && view.lease.fenced < view.state.epoch;
     let may_be_primary = matches!(
         view.pg.server,
         Server::Primary(_) | Server::Unresponsive { .. } | Server::Starting { .. }
     );
-    let is_handled = decision.actions.iter().any(|action| {
+    let checkpoints_or_stops = decision.actions.iter().any(|action| {
         matches!(
             action,
             NodeAction::Checkpoint { .. } | NodeAction::Fence { .. } | NodeAction::Shutdown { .. }
         )
     });
-    if let Some(switchover) = unprepared.filter(|_| has_lease && may_be_primary && !is_handled) {
+    if has_lease && may_be_primary && !checkpoints_or_stops {
         // It comes first, because an action that fails cancels those after it.
-        let request = switchover.request.clone();
         decision.actions.insert(0, NodeAction::Checkpoint { request });
     }
     decision
+}
+
+/// Returns the request of a switchover that is waiting for this node's checkpoint.
+fn unprepared_switchover(view: &NodeView<'_>) -> Option<RequestId> {
+    let switchover = view.state.switchover.as_ref()?;
+    let is_preparing_here = switchover.from == view.me
+        && switchover.epoch == view.state.epoch
+        && switchover.phase == SwitchoverPhase::Preparing;
+    let has_checkpoint = view.memory.checkpoint_for.as_ref() == Some(&switchover.request);
+    (is_preparing_here && !has_checkpoint).then(|| switchover.request.clone())
 }

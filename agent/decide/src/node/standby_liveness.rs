@@ -5,6 +5,10 @@
 //!
 //! The record only determines when an unresponsive standby leaves the synchronous set. Errors in it cannot lose
 //! commits, because the protocol in [`super::sync`] is safe whenever it runs.
+//!
+//! The primary renews its *lease*, the time-limited permission to write, with a majority of the *voters*. A late
+//! renewal therefore suggests a fault of its own network. The synchronous *rule* makes commits wait for `k` of its
+//! `members`.
 
 use super::NodeMemory;
 use crate::observer::may_be_replaced_soon;
@@ -31,14 +35,14 @@ pub struct StandbyLiveness {
     /// Whether the primary's lease has been renewed on time since this record began.
     has_renewed: bool,
     /// When a renewal was last late after that.
-    cut_off_at: Option<MonoTime>,
+    late_renewal_at: Option<MonoTime>,
     /// Since when too few synchronous standbys have been present.
-    short_since: Option<MonoTime>,
+    too_few_since: Option<MonoTime>,
     /// The last confirmation of each streaming standby.
     confirmed: BTreeMap<NodeId, Confirmation>,
     /// Nodes whose connection is still open, although neither their server nor their agent responds.
     pub silent: BTreeSet<NodeId>,
-    /// Since when each of these standbys has reported no WAL position, without which it cannot pledge one.
+    /// Since when each of these standbys has reported no WAL position, which a failover would need from it.
     pub without_position: BTreeMap<NodeId, MonoTime>,
 }
 
@@ -71,14 +75,16 @@ impl NodeMemory {
         liveness.track_positions(state, reports, now);
         liveness.track_confirmations(state, primary, reports, &previous, now);
 
+        // `-` is the difference of two sets.
         let present = &state.members_streaming(&primary.standbys) - &liveness.silent;
         let rule = state.sync_rule();
         let absent = rule.map(|rule| &rule.members - &present).unwrap_or_default();
-        let is_short = rule.is_some_and(|rule| rule.members.len() - absent.len() < rule.k as usize);
-        liveness.short_since = is_short.then(|| liveness.short_since.unwrap_or(now));
+        let has_too_few = rule.is_some_and(|rule| rule.members.len() - absent.len() < rule.k as usize);
+        liveness.too_few_since = has_too_few.then(|| liveness.too_few_since.unwrap_or(now));
         // The timeouts do not run while the fault is probably this node's, because without synchronous standbys no
         // failover could replace it.
-        if liveness.awaits_verdict(state, reports, now) || liveness.seems_isolated(state, &present, now) {
+        if liveness.may_soon_be_replaced(state, reports, now) || liveness.seems_isolated(state, &present, now)
+        {
             self.absent_since = absent.into_iter().map(|node| (node, now)).collect();
             return;
         }
@@ -91,20 +97,20 @@ impl NodeMemory {
 }
 
 impl StandbyLiveness {
-    /// Returns whether this server has been responsive, and its node in contact with the majority. Otherwise silence
-    /// proves nothing about a standby.
+    /// Records this observation and any late renewal. Returns whether this server has been responsive, and its node in
+    /// contact with the majority. Otherwise silence proves nothing about a standby.
     fn track_own_contact(&mut self, state: &ClusterState, lease_left: Duration, now: MonoTime) -> bool {
         let timing = state.settings.timing;
         let last_observed = self.observed_at.replace(now);
         let was_responsive = last_observed.is_some_and(|at| now.since(at) < silence_limit(state));
-        // Renewals are late if more of the lease (the time-limited permission to be primary) has elapsed than one
-        // renewal interval, with a margin of a quarter and a round trip.
-        let is_cut_off = lease_left + timing.renew() * 5 / 4 + ROUND_TRIP < timing.lease();
-        self.has_renewed |= !is_cut_off;
-        if is_cut_off && self.has_renewed {
-            self.cut_off_at = Some(now);
+        // Each renewal restores the full lease. The next is late after one interval, plus a quarter and a round trip.
+        let longest_interval = timing.renew() * 5 / 4 + ROUND_TRIP;
+        let renewal_is_late = lease_left + longest_interval < timing.lease();
+        self.has_renewed |= !renewal_is_late;
+        if renewal_is_late && self.has_renewed {
+            self.late_renewal_at = Some(now);
         }
-        was_responsive && !is_cut_off
+        was_responsive && !renewal_is_late
     }
 
     /// Updates `without_position`.
@@ -146,10 +152,11 @@ impl StandbyLiveness {
         }
     }
 
-    /// Returns whether synchronous standbys have only just gone missing, and the voters may replace this primary.
-    fn awaits_verdict(&self, state: &ClusterState, reports: &ClusterView, now: MonoTime) -> bool {
+    /// Returns whether synchronous standbys have only just gone missing, and the voters may replace this primary. They
+    /// judge its service over one window, and are given two.
+    fn may_soon_be_replaced(&self, state: &ClusterState, reports: &ClusterView, now: MonoTime) -> bool {
         let window = Duration::from_millis(state.settings.service_window_ms());
-        self.short_since
+        self.too_few_since
             .is_some_and(|since| now.since(since) < window * 2)
             && may_be_replaced_soon(state, &reports.recent(now, window))
     }
@@ -158,8 +165,9 @@ impl StandbyLiveness {
     /// sooner than reports, which cross the same network.
     fn seems_isolated(&self, state: &ClusterState, present: &BTreeSet<NodeId>, now: MonoTime) -> bool {
         let suspicion = state.settings.timing.lease() * SUSPICION_LEASES;
-        let was_cut_off = self.cut_off_at.is_some_and(|at| now.since(at) < suspicion);
-        was_cut_off && present.is_empty() && state.data_members().count() > 2
+        let had_late_renewal = self.late_renewal_at.is_some_and(|at| now.since(at) < suspicion);
+        let has_several_standbys = state.data_members().count() > 2;
+        had_late_renewal && present.is_empty() && has_several_standbys
     }
 }
 

@@ -12,6 +12,11 @@
 //!
 //! The *lease* is the time-limited permission to be primary during one numbered *epoch*. The *lease holder* is the node
 //! that the cluster has chosen for that epoch, in a log entry called the *grant*.
+//!
+//! The grant reserves a timeline for the promotion (`state.timeline`). A *mark* is a comment in that timeline's history
+//! file, which distinguishes it from a manual promotion to the same number. To *fence* a server is to kill it, which
+//! ends the epoch on this node. A *fence receipt* confirms that to the other nodes. The epoch's *first commit* is a
+//! write that the agent makes after the promotion. Once the synchronous standbys confirm it, `state.promotion` is set.
 
 use super::stall::STEP_STALL_TIMEOUT;
 use super::successor::{NoSuccessor, successor};
@@ -30,7 +35,6 @@ use units::HumanDuration;
 const FIRST_COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// A streaming standby that lags by more bytes than this is still catching up.
 const CATCH_UP_BYTES: u64 = 16 << 20;
-const SWITCHOVER_RULE: &str = "stop-for-switchover";
 
 /// What the lease holder must do with its lease. `rule` is the released ID of the decision.
 pub(super) enum Tenure {
@@ -128,12 +132,23 @@ pub(super) fn assess(view: &NodeView<'_>, operation: Option<&str>) -> Option<Ten
     })
 }
 
+/// Returns whether this node is the lease holder, and has not ended its epoch.
 fn holds_epoch(view: &NodeView<'_>) -> bool {
-    // An in-place restore replaces the data only after a majority has released the epoch. A restarted agent does not
-    // remember that, and must not kill the restored server for it.
-    let restored = view.memory.restored.as_ref();
-    let is_restoring = restored.is_some_and(|data| view.state.restores.was_committed(&data.id) != Some(true));
-    view.state.holder == Some(view.me) && view.lease.fenced < view.state.epoch && !is_restoring
+    // `lease.fenced` is the latest epoch in which this node has stopped its server.
+    let has_ended_epoch = view.lease.fenced >= view.state.epoch;
+    view.state.holder == Some(view.me) && !has_ended_epoch && !has_uncommitted_restore(view)
+}
+
+/// Returns whether the data directory belongs to an in-place restore that is still running, or was aborted.
+///
+/// A restore replaces the data only after a majority has released the epoch. A restarted agent does not remember that
+/// release, and must not kill the restored server for it.
+fn has_uncommitted_restore(view: &NodeView<'_>) -> bool {
+    let Some(restored) = &view.memory.restored else {
+        return false;
+    };
+    let is_committed = view.state.restores.was_committed(&restored.id).unwrap_or(false);
+    !is_committed
 }
 
 fn step(name: &str) -> Tenure {
@@ -174,36 +189,59 @@ fn requested_release(view: &NodeView<'_>) -> Option<Tenure> {
     })
 }
 
-/// Stops the primary for a procedure. The shutdown has its own timeout, so the health probes do not interrupt it.
+/// Stops the primary for a procedure, as soon as no `operation` is in progress on the server. The shutdown has its own
+/// timeout, so the health probes do not interrupt it.
 fn planned_stop(view: &NodeView<'_>, operation: Option<&str>) -> Option<Tenure> {
-    let is_switchover =
-        view.state.is_stopped_by_switchover(view.me) && restarts::completed_restart(view).is_none();
-    let (rule, why) = match cluster_stop_reason(view) {
-        Some(why) => ("stop-the-primary", why),
-        None if is_switchover && view.has_lease() => {
-            (SWITCHOVER_RULE, "the primary is stopped for a switchover")
-        }
-        None => return None,
-    };
-    if let Some(operation) = operation {
-        return Some(step(operation));
+    if let Some(why) = cluster_stop_reason(view) {
+        return Some(operation.map_or_else(|| stop_with_cluster(view, why), step));
     }
+    if switchover_needs_stop(view) && view.has_lease() {
+        return Some(operation.map_or_else(|| stop_for_switchover(view), step));
+    }
+    None
+}
 
-    let can_shut_down = match &view.pg.server {
-        Server::Primary(primary) => !is_switchover || primary.position.timeline >= view.state.timeline,
+/// Returns whether a switchover has requested a stop of this primary, which a restart has not yet fulfilled.
+fn switchover_needs_stop(view: &NodeView<'_>) -> bool {
+    view.state.is_stopped_by_switchover(view.me) && restarts::completed_restart(view).is_none()
+}
+
+fn stop_with_cluster(view: &NodeView<'_>, why: &'static str) -> Tenure {
+    if !can_shut_down_cleanly(view) {
+        return release("end-the-epoch", why);
+    }
+    let rule = "stop-the-primary";
+    Tenure::ShutDown { rule, why }
+}
+
+/// A switchover from this node to itself is a restart in place, which keeps the lease.
+fn stop_for_switchover(view: &NodeView<'_>) -> Tenure {
+    let (rule, why) = ("stop-for-switchover", "the primary is stopped for a switchover");
+    if !can_shut_down_cleanly(view) {
+        return release("end-the-epoch", why);
+    }
+    match view.state.restart_in_place(view.me) {
+        Some(switchover) if is_known_primary(view) => Tenure::Restart(switchover.request.clone()),
+        _ => Tenure::ShutDown { rule, why },
+    }
+}
+
+/// Returns whether a planned stop uses a clean shutdown. Otherwise the server is killed.
+fn can_shut_down_cleanly(view: &NodeView<'_>) -> bool {
+    // A clean shutdown reports the end of WAL from the data directory, so that must be the cluster's.
+    if view.foreign_system_id().is_some() {
+        return false;
+    }
+    let is_switchover = switchover_needs_stop(view);
+    match &view.pg.server {
+        // A switchover hands over this epoch's WAL, so the server must be on this epoch's timeline.
+        Server::Primary(primary) if is_switchover => primary.position.timeline >= view.state.timeline,
+        Server::Primary(_) => true,
+        // Operators often request a switchover because the primary rejects logins, so it needs no session.
         Server::Starting { .. } | Server::Unresponsive { .. } => is_switchover,
         Server::Standby(_) | Server::Busy { .. } => false,
         Server::NoData | Server::Unusable { .. } | Server::Down => false,
-    };
-    // A clean shutdown reports the end of WAL from the data directory, so that must be the cluster's.
-    let has_cluster_data = view.foreign_system_id().is_none();
-    Some(match view.state.restart_in_place(view.me) {
-        _ if !can_shut_down || !has_cluster_data => release("end-the-epoch", why),
-        Some(switchover) if rule == SWITCHOVER_RULE && is_known_primary(view) => {
-            Tenure::Restart(switchover.request.clone())
-        }
-        _ => Tenure::ShutDown { rule, why },
-    })
+    }
 }
 
 /// Describes the procedure that stops the whole cluster, if there is one.
@@ -270,7 +308,7 @@ fn by_server_state(view: &NodeView<'_>) -> Tenure {
         Server::Unresponsive { .. } if may_serve(view) => Tenure::Keep(Justification::MayServe),
         Server::Unresponsive { why } => {
             let problem = format!("PostgreSQL is not responding ({why})");
-            bounded(
+            keep_until_stalled(
                 view,
                 "waiting for PostgreSQL to respond",
                 &problem,
@@ -290,16 +328,17 @@ fn may_serve(view: &NodeView<'_>) -> bool {
     view.pg.postmaster_pid.is_some() && has_left_recovery
 }
 
+/// Returns whether the replicated state or this agent's memory has recorded the epoch's first commit.
 fn has_accepted_writes(view: &NodeView<'_>) -> bool {
     view.state.promotion.is_some() || view.memory.client_gate_epoch == Some(view.state.epoch)
 }
 
 /// Releases the lease of a server that is not running, unless an operator may have stopped it during a pause.
 fn release_unless_paused(view: &NodeView<'_>, rule: &'static str, why: &str) -> Tenure {
-    let is_wanted = view.state.manual_failover.is_some()
+    let pgctl_caused_stop = view.state.manual_failover.is_some()
         || view.memory.stopped_by_agent
         || restarts::is_this_nodes_turn(view);
-    match view.state.promotion_pause().is_some() && !is_wanted {
+    match view.state.promotion_pause().is_some() && !pgctl_caused_stop {
         true => Tenure::Keep(Justification::Paused),
         false => release(rule, why),
     }
@@ -308,7 +347,7 @@ fn release_unless_paused(view: &NodeView<'_>, rule: &'static str, why: &str) -> 
 /// Keeps the lease for the step `name` until that has made no progress for `limit`. The server serves no client, so it
 /// is killed even if no node can take over: it then restarts, and can be granted the next epoch. A restart does not
 /// repair a disk, though.
-fn bounded(view: &NodeView<'_>, name: &str, problem: &str, limit: Duration) -> Tenure {
+fn keep_until_stalled(view: &NodeView<'_>, name: &str, problem: &str, limit: Duration) -> Tenure {
     if view.memory.stall.stalled_for(view.now) < limit {
         return step(name);
     }
@@ -328,20 +367,10 @@ pub const REPLACED_DATA: &str = "PostgreSQL has stopped, and its data directory 
 /// A stopped server keeps the lease only to be started for its promotion.
 fn when_down(view: &NodeView<'_>) -> Tenure {
     let pg = &view.pg;
-    let was_promoted = pg
-        .control
-        .is_some_and(|control| control.newest_timeline() >= view.state.timeline);
     let (rule, why) = if view.foreign_system_id().is_some() {
         ("holder-data-unusable", unhealthy::FOREIGN_DATA)
-    } else if has_accepted_writes(view) || was_promoted {
-        match pg
-            .control
-            .is_some_and(|control| control.state == ControlState::ShutDown)
-        {
-            true if was_promoted => ("server-died", "PostgreSQL was shut down"),
-            true => ("server-died", REPLACED_DATA),
-            false => ("server-died", "PostgreSQL exited unexpectedly"),
-        }
+    } else if has_accepted_writes(view) || has_promoted_data(view) {
+        ("server-died", describe_primary_stop(view))
     } else if view.data_is_damaged() {
         ("holder-cannot-start", "the data directory is inconsistent")
     } else if view.memory.job_failed_at.is_some() {
@@ -352,7 +381,7 @@ fn when_down(view: &NodeView<'_>) -> Tenure {
             "PostgreSQL repeatedly exited shortly after startup",
         )
     } else {
-        return bounded(
+        return keep_until_stalled(
             view,
             "starting PostgreSQL",
             "PostgreSQL is not running",
@@ -360,6 +389,21 @@ fn when_down(view: &NodeView<'_>) -> Tenure {
         );
     };
     release_unless_paused(view, rule, why)
+}
+
+/// Returns whether the control file has reached this epoch's timeline.
+fn has_promoted_data(view: &NodeView<'_>) -> bool {
+    view.pg
+        .control
+        .is_some_and(|control| control.newest_timeline() >= view.state.timeline)
+}
+
+fn describe_primary_stop(view: &NodeView<'_>) -> &'static str {
+    match view.pg.control.map(|control| control.state) {
+        Some(ControlState::ShutDown) if has_promoted_data(view) => "PostgreSQL was shut down",
+        Some(ControlState::ShutDown) => REPLACED_DATA,
+        _ => "PostgreSQL exited unexpectedly",
+    }
 }
 
 fn when_not_serving(view: &NodeView<'_>, phase: ServerPhase) -> Tenure {
@@ -372,31 +416,39 @@ fn when_not_serving(view: &NodeView<'_>, phase: ServerPhase) -> Tenure {
         ServerPhase::RefusingAgent | ServerPhase::Unknown => STEP_STALL_TIMEOUT,
     };
     let state = format!("PostgreSQL is {}", phase.describe());
-    bounded(view, &state, &state, limit)
+    keep_until_stalled(view, &state, &state, limit)
 }
 
-/// A standby keeps the lease only if it can still be promoted in this epoch.
-fn when_standby(view: &NodeView<'_>, standby: &StandbyView) -> Tenure {
+/// Releases the lease of a standby whose data is no longer that with which it was granted the epoch.
+fn release_if_data_changed(view: &NodeView<'_>, standby: &StandbyView) -> Option<Tenure> {
     let state = &view.state;
     if standby.position.timeline >= state.timeline {
         // Its writes may be on other nodes, so it needs a new epoch and timeline.
-        return release(
-            "promoted-once-already",
-            "the server restarted after its promotion",
-        );
+        let why = "the server restarted after its promotion";
+        return Some(release("promoted-once-already", why));
     }
     let is_replaced = !state.was_granted_with(view.pg.data) || view.foreign_system_id().is_some();
     if is_replaced || view.pg.diverged.is_some() {
         // The data directory that is gone may already have accepted writes in this epoch.
         let why = "the data directory was replaced after the epoch was granted";
-        return release("not-the-data-that-were-granted", why);
+        return Some(release("not-the-data-that-were-granted", why));
     }
-    // Without a mark, the grant may follow a restore, whose timelines the history does not list.
-    let is_ungranted =
+    let is_on_ungranted_timeline =
         !state.was_granted(standby.position.timeline) || super::foreign_timeline(view).is_some();
-    if is_ungranted && state.mark_of(state.timeline).is_some() {
+    // A grant without a mark may follow a restore, whose timelines the history of grants does not list.
+    let grant_has_mark = state.mark_of(state.timeline).is_some();
+    if is_on_ungranted_timeline && grant_has_mark {
         let why = "the server was promoted outside pgctl after it had reported its position";
-        return release("not-the-data-that-were-granted", why);
+        return Some(release("not-the-data-that-were-granted", why));
+    }
+    None
+}
+
+/// A standby keeps the lease only if it can still be promoted in this epoch.
+fn when_standby(view: &NodeView<'_>, standby: &StandbyView) -> Tenure {
+    let state = &view.state;
+    if let Some(released) = release_if_data_changed(view, standby) {
+        return released;
     }
     if !view.has_lease() {
         // The lease thread ends an epoch that the voters do not confirm.
@@ -416,7 +468,7 @@ fn when_standby(view: &NodeView<'_>, standby: &StandbyView) -> Tenure {
         );
         return release("watchdog-cannot-be-armed", why);
     }
-    bounded(
+    keep_until_stalled(
         view,
         "promoting the standby",
         "PostgreSQL is still in recovery",
@@ -429,7 +481,7 @@ fn when_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Tenure {
         let why = "the server was promoted outside pgctl";
         return release("not-promoted-under-this-epoch", why);
     }
-    // If the reset is acceptable, the server returns on a new timeline.
+    // `pg_resetwal` has run. If an operator accepts that, the server returns on a new timeline.
     if view.wal_reset().is_some() {
         return release("wal-was-reset", super::failed_start::WAL_RESET);
     }
@@ -445,6 +497,11 @@ fn when_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Tenure {
     if has_accepted_writes(view) || served_ago.is_some_and(|ago| ago < FIRST_COMMIT_STALL_TIMEOUT) {
         return Tenure::Keep(Justification::Serves);
     }
+    await_first_commit(view, primary)
+}
+
+/// Keeps the lease of a promoted server until its first commit has stalled, and another node could do better.
+fn await_first_commit(view: &NodeView<'_>, primary: &PrimaryView) -> Tenure {
     let limit = first_commit_limit(view, primary);
     let is_stalled = view.memory.stall.stalled_for(view.now) >= limit;
     if !is_stalled || view.peers.iter().any(|peer| is_catching_up(view, primary, peer)) {
@@ -464,14 +521,16 @@ fn when_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Tenure {
     release_to_successor(view, "holder-stalls", problem)
 }
 
-/// A primary that its standbys do not reach gets as long as one that has lost them.
+/// Returns how long the first commit may make no progress. The voters replace an established `strict` primary that has
+/// lacked its standbys for `service_window_ms`, so a new one that its standbys do not reach gets no longer than that.
 fn first_commit_limit(view: &NodeView<'_>, primary: &PrimaryView) -> Duration {
     let state = &view.state;
     let streaming = state.members_streaming(&primary.standbys);
-    match state.settings.sync_mode == SyncMode::Strict && streaming.len() < state.required_standbys() as usize
-    {
-        true => FIRST_COMMIT_STALL_TIMEOUT.min(Duration::from_millis(state.settings.service_window_ms())),
-        false => FIRST_COMMIT_STALL_TIMEOUT,
+    let lacks_standbys = streaming.len() < state.required_standbys() as usize;
+    if state.settings.sync_mode == SyncMode::Strict && lacks_standbys {
+        FIRST_COMMIT_STALL_TIMEOUT.min(Duration::from_millis(state.settings.service_window_ms()))
+    } else {
+        FIRST_COMMIT_STALL_TIMEOUT
     }
 }
 
@@ -482,10 +541,11 @@ fn lacks_synchronous_standbys(view: &NodeView<'_>) -> bool {
         matches!(server, Some(Server::Standby(_))) && view.state.may_be_synchronous(peer.node)
     });
     let required = view.state.sync_rule().map_or(0, |rule| rule.k);
-    // This node would follow the successor, and so add to the standbys if that is not one of them.
-    let is_added = view.state.may_be_synchronous(view.me)
+    // After a failover, this node would be a standby and the successor would not. That normally leaves the count
+    // unchanged. It adds one if this node may be synchronous, and the successor may not and so was not counted.
+    let failover_adds_standby = view.state.may_be_synchronous(view.me)
         && successor(view).is_ok_and(|it| !view.state.may_be_synchronous(it));
-    running.count() + usize::from(is_added) < required as usize
+    running.count() + usize::from(failover_adds_standby) < required as usize
 }
 
 /// Returns whether a standby has WAL to replay or receive before it can acknowledge a commit of any primary.

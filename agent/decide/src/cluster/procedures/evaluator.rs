@@ -8,7 +8,9 @@ use super::step::{Start, Step, Wait};
 use super::{Primary, Procedure, command};
 use crate::Decision;
 use crate::cluster::{ClusterAction, CoordinatorView};
-use agent_core::cluster::{Command, ProcedureCommand, RECORD_ERROR_EVERY, Retry, StepError};
+use agent_core::cluster::{
+    Command, ErrorTimes, ProcedureCommand, ProcedureRecord, RECORD_ERROR_EVERY, Retry, StepError,
+};
 use agent_core::ids::RequestId;
 use agent_core::reason::Reason;
 use agent_core::time::WallTime;
@@ -24,7 +26,7 @@ pub(in crate::cluster) struct ProcedureEvaluator<'a> {
     /// The checks that the waiting procedures are blocked on.
     reasons: Vec<Reason>,
     /// A pending update of a procedure's recorded error.
-    report: Option<Command>,
+    error_update: Option<Command>,
 }
 
 impl<'a> ProcedureEvaluator<'a> {
@@ -33,7 +35,7 @@ impl<'a> ProcedureEvaluator<'a> {
             view,
             primary,
             reasons: Vec::new(),
-            report: None,
+            error_update: None,
         }
     }
 
@@ -58,7 +60,9 @@ impl<'a> ProcedureEvaluator<'a> {
     pub fn finish(self, mut decision: Decision<ClusterAction>) -> Decision<ClusterAction> {
         decision.reasons.extend(self.reasons);
         if decision.actions.is_empty() {
-            decision.actions.extend(self.report.map(ClusterAction::Propose));
+            decision
+                .actions
+                .extend(self.error_update.map(ClusterAction::Propose));
         }
         decision
     }
@@ -124,12 +128,9 @@ impl<'a> ProcedureEvaluator<'a> {
     /// error and returns the decision to wait.
     fn wait(&mut self, procedure: Procedure<'_>, wait: Wait) -> Decision<ClusterAction> {
         let view = self.view;
-        let lost_node_message = wait.needs.iter().find(|node| view.is_lost(**node));
-        let lost_node_message =
-            lost_node_message.map(|node| format!("node \"{}\" stopped reporting", view.name(*node)));
-        let expired_limit = wait.limit.clone().filter(|(at, _)| view.now >= *at);
+        let failure = failure_of(view, &wait);
         let mut decision = wait.decision;
-        if let Some(why) = lost_node_message.or(expired_limit.map(|(_, why)| why)) {
+        if let Some(why) = failure {
             let reasons = decision.reasons;
             return Decision {
                 reasons,
@@ -167,30 +168,54 @@ impl<'a> ProcedureEvaluator<'a> {
             return;
         };
         let now = self.view.wall;
-        let since = |time: WallTime| Duration::from_millis(now.0.saturating_sub(time.0));
-        // When the recorded error first and last occurred, if there is one.
-        let error_times = record.error.as_ref().and(record.error_times);
         let error = match error {
+            Some(error) if !is_due_for_recording(record, &error, now) => return,
+            Some(error) => Some(recorded_form(record, &error, deadline, now)),
             None => None,
-            Some(error) => {
-                let failing_for = error_times.map_or(Duration::ZERO, |times| since(times.first));
-                let class = Retry::after(error.class, failing_for, deadline).class;
-                // A recorded error is refreshed only periodically. A new one is not recorded while it may be brief and
-                // transient.
-                let is_due = match error_times {
-                    Some(times) => since(times.latest) >= RECORD_ERROR_EVERY,
-                    None => Retry::after(error.class, since(record.step_since), None).record,
-                };
-                if !is_due {
-                    return;
-                }
-                let message = redact::status_message(&error.message);
-                Some(StepError { class, message }.bounded())
-            }
         };
-        if error != record.error && self.report.is_none() {
+        if error != record.error && self.error_update.is_none() {
             let key = record.key.clone();
-            self.report = Some(command(ProcedureCommand::Report { key, error }, now));
+            self.error_update = Some(command(ProcedureCommand::Report { key, error }, now));
         }
     }
+}
+
+/// Returns why `wait` must fail: a node that it needs is lost, or its time limit has passed.
+fn failure_of(view: &CoordinatorView<'_>, wait: &Wait) -> Option<String> {
+    if let Some(node) = wait.needs.iter().find(|node| view.is_lost(**node)) {
+        return Some(format!("node \"{}\" stopped reporting", view.name(*node)));
+    }
+    let (expires_at, why) = wait.limit.as_ref()?;
+    (view.now >= *expires_at).then(|| why.clone())
+}
+
+/// A recorded error is refreshed only periodically. A new one is not recorded while it may be brief and transient.
+fn is_due_for_recording(record: &ProcedureRecord, error: &StepError, now: WallTime) -> bool {
+    match recorded_error_times(record) {
+        Some(times) => elapsed(times.latest, now) >= RECORD_ERROR_EVERY,
+        None => Retry::after(error.class, elapsed(record.step_since, now), None).record,
+    }
+}
+
+/// Returns `error` as it is stored: redacted, limited in size, and needing an operator once it has outlasted
+/// `deadline`.
+fn recorded_form(
+    record: &ProcedureRecord,
+    error: &StepError,
+    deadline: Option<Duration>,
+    now: WallTime,
+) -> StepError {
+    let failing_for = recorded_error_times(record).map_or(Duration::ZERO, |times| elapsed(times.first, now));
+    let class = Retry::after(error.class, failing_for, deadline).class;
+    let message = redact::status_message(&error.message);
+    StepError { class, message }.bounded()
+}
+
+/// Returns when the recorded error first and last occurred, if there is one.
+fn recorded_error_times(record: &ProcedureRecord) -> Option<ErrorTimes> {
+    record.error.as_ref().and(record.error_times)
+}
+
+fn elapsed(since: WallTime, now: WallTime) -> Duration {
+    Duration::from_millis(now.0.saturating_sub(since.0))
 }

@@ -2,6 +2,10 @@
 //!
 //! The nodes take turns, and a turn begins only when commits can continue without that node. The primary restarts by a
 //! switchover, unless the restart is `in_place`. Rule names such as `restart-next` are part of the public API.
+//!
+//! In a `RollingRestart`, `left` has the nodes that remain, and `turn` the one that is restarting. A standby is *in
+//! service* if it streams, or is a delayed standby that answers queries. The synchronous *rule* makes commits wait for
+//! `k` of its `members`.
 
 use super::evaluator::START_WINDOW_MS;
 use super::lockout;
@@ -11,7 +15,7 @@ use crate::cluster::{ClusterAction, CoordinatorView};
 use agent_core::catalog::check;
 use agent_core::cluster::{
     Command, PrimaryCondition, ProcedureKey, ProcedureKind, RestartCandidate, RestartCommand, RestartPlan,
-    RestartSelection, RollingRestart, SwitchoverOutcome, TargetError, check_would_start,
+    RestartSelection, RollingRestart, SwitchoverOutcome, SyncRule, TargetError, check_would_start,
 };
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::reason::Reason;
@@ -67,7 +71,10 @@ pub(in crate::cluster) fn request_scheduled_restart(
 
 /// Returns the time in `restart_schedule` that is at most `START_WINDOW_MS` ago, in Unix milliseconds.
 fn due_time(view: &CoordinatorView<'_>) -> Option<u64> {
-    let schedule = Schedule::parse(&view.state.settings.restart_schedule).ok()??;
+    // Schedules are validated before they are stored, and an empty one is `None`.
+    let schedule = Schedule::parse(&view.state.settings.restart_schedule)
+        .ok()
+        .flatten()?;
     if schedule.zone_is_missing() {
         // Falling back to UTC would restart servers outside the maintenance window.
         return None;
@@ -161,6 +168,7 @@ fn check_successor(view: &CoordinatorView<'_>, primary: NodeId, node: NodeId) ->
     match super::switchover::select_target(view, None) {
         // Waiting for these slots may be endless, so report them before the first standby restarts.
         Err(error) if error.id == TargetError::LACKS_UPGRADE_SLOTS => Err(error),
+        // Any other finding matters only at the primary's own turn.
         _ if node != primary => Ok(()),
         Ok(successor) => check_would_start(&view.state, &view.reports, successor.node()),
         Err(error) if error.id == TargetError::NOT_READY => Err(error),
@@ -441,8 +449,9 @@ fn next_node(
         .copied()
         .filter(|node| *node != primary)
         .collect();
+    let needs_no_standby_first = rolling.in_place || standbys.is_empty();
     if primary_comes_first(view, primary, rolling)
-        || (rolling.left.contains(&primary) && (rolling.in_place || standbys.is_empty()))
+        || (rolling.left.contains(&primary) && needs_no_standby_first)
     {
         return Ok(primary);
     }
@@ -474,7 +483,7 @@ fn standby_can_restart(
     // may need its restart to replay that WAL, and a delayed one keeps the old values.
     let must_replay_first = rolling.in_place
         && !has_replayed_restart(view, rolling, node)
-        && !is_out_of_service(view, node)
+        && !is_server_broken(view, node)
         && !is_delayed(view, node);
     view.fresh_report(node).is_some() && !must_replay_first && commits_continue_without(view, primary, node)
 }
@@ -492,7 +501,7 @@ fn primary_comes_first(view: &CoordinatorView<'_>, primary: NodeId, rolling: &Ro
 }
 
 /// Returns whether the server of `node` is stopped, or cannot be queried for another reason than its startup.
-fn is_out_of_service(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+fn is_server_broken(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     observation(view, node).is_some_and(|pg| match pg.server {
         Server::Down | Server::Unusable { .. } => true,
         Server::Unresponsive { .. } => pg.probes.slowest().1.is_late(),
@@ -530,25 +539,37 @@ fn commits_continue_without(view: &CoordinatorView<'_>, primary: NodeId, node: N
     let Some(rule) = view.state.sync_rule().filter(|rule| rule.members.contains(&node)) else {
         return true;
     };
-    let mut others_streaming: BTreeSet<NodeId> = match observation(view, primary).map(|pg| &pg.server) {
-        Some(Server::Primary(server)) => view.state.members_streaming(&server.standbys),
-        // The primary's agent has no session, so only the standbys' own reports show who streams.
-        _ if condition(view, primary).is_failing() => {
-            let members = rule.members.iter().copied();
-            members
-                .filter(|member| {
-                    view.is_streaming(*member) || (*member == node && !is_out_of_service(view, node))
-                })
-                .collect()
-        }
-        _ => return false,
+    let Some(mut others_streaming) = streaming_members(view, primary, rule, node) else {
+        return false;
     };
     // Wait while the synchronous rule is changing, except that a failing primary may never complete the change.
     if view.state.has_multiple_sync_rules() && !condition(view, primary).is_failing() {
         return false;
     }
     let required_confirmations = rule.k as usize;
-    let confirms_commits = others_streaming.remove(&node);
+    let confirms_commits = others_streaming.contains(&node);
+    others_streaming.remove(&node);
     let has_no_spare_member = rule.members.len() <= required_confirmations;
     !confirms_commits || has_no_spare_member || others_streaming.len() >= required_confirmations
+}
+
+/// Returns the members of `rule` that stream from the primary, or `None` if that is unknown.
+fn streaming_members(
+    view: &CoordinatorView<'_>,
+    primary: NodeId,
+    rule: &SyncRule,
+    next_to_restart: NodeId,
+) -> Option<BTreeSet<NodeId>> {
+    if let Some(Server::Primary(server)) = observation(view, primary).map(|pg| &pg.server) {
+        return Some(view.state.members_streaming(&server.standbys));
+    }
+    if !condition(view, primary).is_failing() {
+        return None;
+    }
+    // The primary's agent has no session, so only the standbys' own reports show who streams. To be safe, assume that
+    // the node to be restarted does, unless its server is known to be broken.
+    let may_stream = |member: &NodeId| {
+        view.is_streaming(*member) || (*member == next_to_restart && !is_server_broken(view, *member))
+    };
+    Some(rule.members.iter().copied().filter(may_stream).collect())
 }

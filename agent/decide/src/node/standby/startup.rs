@@ -6,7 +6,7 @@
 //! `holder` is the primary. `pledged` means that a failover is in progress and this node has durably abandoned the old
 //! primary, so its WAL position must not change.
 
-use super::super::{Conf, Decision, NodeAction, NodeView, not_streaming, stall};
+use super::super::{Conf, Decision, NodeAction, NodeView, SUSPENDED_DELAY_MS, not_streaming, stall};
 use super::{
     MissingWalSource, REPLAY_STALL_THRESHOLD, apply_remedy, conf_for_stalled_recovery, missing_wal_source,
     refusal, wait_for_response,
@@ -120,11 +120,15 @@ fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decis
     let may_stop = !pledged && view.pg.server.phase() == Some(ServerPhase::WaitingForWal);
     if is_stalled
         && let Some(remedy) = apply_remedy(view, holder, stalled_for, RULE)
-        && (remedy.actions.is_empty() || may_stop)
+        && (only_waits(&remedy) || may_stop)
     {
         return remedy.with_reason(progress);
     }
     Decision::wait(RULE, progress)
+}
+
+fn only_waits(decision: &Decision<NodeAction>) -> bool {
+    decision.actions.is_empty()
 }
 
 /// Waits for the server to start, and explains the wait if no upstream is configured yet.
@@ -215,10 +219,10 @@ fn with_delay_for_pledge(view: &NodeView<'_>) -> Option<Conf> {
     let mut desired = view.without_upstream();
     let is_suspended = desired.apply_delay_ms > 0 && failover_depends_on_this_node(view);
     if is_suspended {
-        // Zero would keep the operator's own delay.
-        desired.apply_delay_ms = 1;
+        desired.apply_delay_ms = SUSPENDED_DELAY_MS;
     }
     let current = view.conf.as_ref().map(|conf| conf.apply_delay_ms);
+    // Until this agent has written the configuration, the current delay is unknown.
     let is_shorter = current.map_or(is_suspended, |current| current > desired.apply_delay_ms);
     (is_shorter && view.pg.server.phase() == Some(ServerPhase::Replaying)).then_some(desired)
 }
@@ -231,6 +235,8 @@ fn failover_depends_on_this_node(view: &NodeView<'_>) -> bool {
         let peers = view.peers.iter().filter(|peer| peer.node != view.me);
         peers.filter_map(|peer| Some((peer.node, peer.pg.as_ref()?)))
     };
+    // A quorum is the set of nodes that may have acknowledged a commit. It is covered if the available data directories
+    // must include one that has each of its commits.
     let mut available: Pledged = others()
         .filter(|(_, pg)| !matches!(pg.server, Server::Unusable { .. }))
         .map(|(node, pg)| (node, pg.data))
