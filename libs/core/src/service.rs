@@ -3,6 +3,9 @@
 //! An *observer* is a voter other than the primary or, in `strict` mode, any standby that may be synchronous. It queries
 //! the primary over the clients' address, and a standby as a *control* of its own network. The failover, `pgctl status`
 //! and the metrics all use [`judge`]. See "A primary that cannot serve" in `docs/safety.md`.
+//!
+//! A *voter* is an agent that renews the *lease*, the time-limited permission of the primary (`state.holder`) to write.
+//! Observers measure over a *window* of `service_window_ms`. A probe's `silent_ms` is how long it has had no response.
 
 use crate::cluster::{ClusterState, Settings, SyncMode};
 use crate::ids::NodeId;
@@ -119,24 +122,24 @@ pub fn majority_finds(
     reports: &[&NodeReport],
     test: impl Fn(&ServiceReport) -> bool,
 ) -> bool {
-    let mut found = measurements(state, reports)
-        .filter(|(_, service)| test(service))
-        .peekable();
-    found.peek().is_some() && state.voters.is_majority(&found.map(|(node, _)| node).collect())
+    let passing = measurements(state, reports).filter(|(_, service)| test(service));
+    let observers: BTreeSet<NodeId> = passing.map(|(node, _)| node).collect();
+    !observers.is_empty() && state.voters.is_majority(&observers)
 }
 
 /// Judges the primary by the recent `reports`, which need not include its own.
 #[must_use]
 pub fn judge(state: &ClusterState, reports: &[&NodeReport]) -> Service {
     let window_ms = state.settings.service_window_ms();
-    // The load of an overloaded server would follow it, so it stays for as long as its own commits complete at all.
-    let primary = reports.iter().find(|report| state.holder == Some(report.node));
-    let probes = primary.and_then(|report| report.pg.as_ref()).map(|pg| &pg.probes);
-    if probes.is_some_and(|it| it.is_overloaded() && it.commit.silent_ms < 4 * window_ms) {
+    let primary = reports
+        .iter()
+        .copied()
+        .find(|report| state.holder == Some(report.node));
+    if primary.is_some_and(|report| is_overloaded_but_commits(report, window_ms)) {
         return Service::NotRefuted;
     }
-    let is_busy = primary.is_some_and(|report| may_be_busy(report));
-    // Any response within the window counts for a busy server.
+    let is_busy = primary.is_some_and(may_be_busy);
+    // Any response within the window counts for a busy server. Another fails if it was overdue for half of it.
     let fails = |service: &ServiceReport| match is_busy {
         true => service.probe.silent_ms >= window_ms,
         false => service.has_doubts && service.overdue_ms >= window_ms / 2,
@@ -150,6 +153,13 @@ pub fn judge(state: &ClusterState, reports: &[&NodeReport]) -> Service {
     } else {
         Service::Unable
     }
+}
+
+/// The load of an overloaded server would follow the primary role to another node. So the server stays for as long as
+/// its own agent's commits complete at all, which means within four windows.
+fn is_overloaded_but_commits(report: &NodeReport, window_ms: u64) -> bool {
+    let probes = report.pg.as_ref().map(|pg| &pg.probes);
+    probes.is_some_and(|probes| probes.is_overloaded() && probes.commit.silent_ms < 4 * window_ms)
 }
 
 /// Returns whether a server may be merely busy: it is slow for its own agent too, sends a backup, or its node runs a
@@ -223,11 +233,14 @@ pub fn applications_commit(state: &ClusterState, reports: &[&NodeReport]) -> boo
     let is_synchronous = state.sync_rule().is_some_and(|rule| rule.k > 0);
     reports.iter().any(|report| {
         let rate = report.pg.as_ref().and_then(|pg| pg.probes.steady_commits_per_s);
-        match state.holder == Some(report.node) {
-            true if is_synchronous => rate >= Some(UNREPLICATED_STEADY_RATE),
-            true => rate >= Some(STEADY_RATE),
-            false => rate >= Some(STEADY_RATE) && state.delay_ms(report.node) == 0,
-        }
+        let is_primary = state.holder == Some(report.node);
+        let required_rate = if is_primary && is_synchronous {
+            UNREPLICATED_STEADY_RATE
+        } else {
+            STEADY_RATE
+        };
+        let is_delayed_standby = !is_primary && state.delay_ms(report.node) > 0;
+        !is_delayed_standby && rate.is_some_and(|rate| rate >= required_rate)
     })
 }
 

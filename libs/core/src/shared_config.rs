@@ -97,19 +97,19 @@ pub fn differences<'a>(
     reported: &BTreeMap<NodeId, &'a ConfigDigests>,
 ) -> BTreeMap<(NodeId, NodeId), BTreeSet<&'a str>> {
     let mut nodes: Vec<(NodeId, &ConfigDigests)> = reported.iter().map(|(id, it)| (*id, *it)).collect();
+    // The primary (`holder`) comes first. The sort is stable, so the others stay in the order of their IDs.
     nodes.sort_by_key(|(node, _)| state.holder != Some(*node));
     let all_digests = reported.values().flat_map(|config| &config.digests);
     let keys: BTreeMap<&str, SharedBy> = all_digests.map(|(key, (by, _))| (key.as_str(), *by)).collect();
 
     let mut found: BTreeMap<_, BTreeSet<&str>> = BTreeMap::new();
     for (key, shared_by) in keys {
-        let sharing = nodes.iter().filter(|(node, config)| {
-            shared_by.includes(state, *node) && !config.overrides.iter().any(|it| is_within(key, it))
-        });
-        for (node, config) in sharing.clone() {
-            let reference = sharing.clone().find(|(other, _)| {
-                shared_by != SharedBy::SiteCandidates || !state.in_different_sites(*node, *other)
-            });
+        let mut sharing = nodes.clone();
+        sharing.retain(|(node, config)| shared_by.includes(state, *node) && !config.is_overridden(key));
+        for (node, config) in &sharing {
+            let reference = sharing
+                .iter()
+                .find(|(other, _)| shared_by.compares(state, *node, *other));
             if let Some((other, expected)) = reference
                 && expected.digests.get(key) != config.digests.get(key)
             {
@@ -120,7 +120,19 @@ pub fn differences<'a>(
     found
 }
 
+impl ConfigDigests {
+    /// Returns whether the node differs in `key` on purpose.
+    fn is_overridden(&self, key: &str) -> bool {
+        self.overrides.iter().any(|parent| is_within(key, parent))
+    }
+}
+
 impl SharedBy {
+    /// Returns whether two nodes that share a key must agree with each other.
+    fn compares(self, state: &ClusterState, one: NodeId, other: NodeId) -> bool {
+        self != SharedBy::SiteCandidates || !state.in_different_sites(one, other)
+    }
+
     fn includes(self, state: &ClusterState, node: NodeId) -> bool {
         let has_server = state.members.get(&node).map(|member| member.kind) == Some(MemberKind::Data);
         match self {

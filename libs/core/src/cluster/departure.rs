@@ -14,6 +14,7 @@ use pg_formats::TimelineId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// The feature level (the protocol version of all agents) from which a cluster can leave.
 const DEPARTURE_LEVEL: u64 = 6;
 /// Precedes the operator's archive command after a departure. `archive_mode` stays `always` until a restart, and the
 /// command may already have a file that a repository had not accepted.
@@ -52,27 +53,16 @@ impl ClusterState {
                 conflict("member-not-ready", text)
             };
             let report = report(*node).ok_or_else(|| not_ready("is not responding"))?;
+            if member.kind == MemberKind::Witness {
+                continue;
+            }
             let server = report.pg.as_ref().map(|pg| &pg.server);
-            match server {
-                _ if member.kind == MemberKind::Witness => {}
-                Some(Server::Primary(_)) if *node == primary => {}
-                _ if *node == primary => return Err(no_primary()),
-                Some(Server::Standby(standby))
-                    if standby.receiver.as_ref().is_some_and(|it| it.streaming) =>
-                {
-                    let upstream = standby
-                        .upstream
-                        .clone()
-                        .ok_or_else(|| not_ready("has no upstream"))?;
-                    upstreams.insert(
-                        *node,
-                        Upstream {
-                            application_name: member.name.clone(),
-                            ..upstream
-                        },
-                    );
-                }
-                _ => return Err(not_ready("is not streaming")),
+            if *node != primary {
+                let mut upstream = streaming_upstream(server).map_err(not_ready)?;
+                upstream.application_name = member.name.clone();
+                upstreams.insert(*node, upstream);
+            } else if !matches!(server, Some(Server::Primary(_))) {
+                return Err(no_primary());
             }
         }
         Ok(Departure {
@@ -165,6 +155,16 @@ fn no_primary() -> Rejected {
     )
 }
 
+/// Returns the upstream of a streaming standby. The error follows the node's name.
+fn streaming_upstream(server: Option<&Server>) -> Result<Upstream, &'static str> {
+    match server {
+        Some(Server::Standby(standby)) if standby.receiver.as_ref().is_some_and(|it| it.streaming) => {
+            standby.upstream.clone().ok_or("has no upstream")
+        }
+        _ => Err("is not streaming"),
+    }
+}
+
 impl Departure {
     /// The file in the state directory of a node that has left.
     pub const FILE: &str = "left.json";
@@ -185,12 +185,12 @@ impl Departure {
     #[must_use]
     pub fn synchronous_standby_names(&self, state: &ClusterState) -> String {
         let direct = self.slots_on(state, self.primary);
-        let counts =
+        let can_confirm =
             |node: &&NodeId| state.may_be_synchronous(**node) && direct.contains(&state.slot_name(**node));
         let names = Vec::from_iter(
             self.upstreams
                 .keys()
-                .filter(counts)
+                .filter(can_confirm)
                 .map(|it| format!("\"{}\"", state.name_of(*it))),
         );
         let count = names.len().min(state.required_standbys() as usize);

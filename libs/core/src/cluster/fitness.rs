@@ -18,6 +18,7 @@ use std::cmp::Reverse;
 
 /// A standby with more bytes of WAL than this to replay is passed over if another one is equally fit.
 const MAX_REPLAY_BACKLOG: u64 = 16 << 20;
+const DEFAULT_SEGMENT_BYTES: u64 = 16 << 20;
 /// The takeover checks whose failure keeps clients out, or gives them wrong rows.
 pub(super) const CLIENT_CHECKS: [Check; 5] = [
     Check::Clients,
@@ -94,11 +95,15 @@ pub struct Rank {
     /// Failures are counted, so that one which all nodes share hides no other.
     failed_client_checks: Reverse<usize>,
     is_healthy: bool,
+    /// The consumers' logical slots that a promotion would lose.
     lost_slots: Reverse<usize>,
+    /// The node's copies of the slots of a major upgrade.
     upgrade_slots: usize,
+    /// The slots of which the node itself reports that it has no usable copy.
     unusable_copies: Reverse<usize>,
     has_space: bool,
     other_failed_checks: Reverse<usize>,
+    /// The node's copies of all slots that are not the agents' own.
     other_slots: usize,
     priority: u32,
     is_at_primarys_site: bool,
@@ -255,31 +260,26 @@ impl<'a> Candidates<'a> {
     fn rank(&self, fitness: &Fitness<'_>, pg: Option<&PgObservation>) -> Rank {
         let (state, node) = (self.state, fitness.node);
         // The slots have their own places in the ranking.
-        let failed = fitness
-            .failed_checks
-            .iter()
-            .map(|it| it.0)
-            .filter(|it| *it != Check::Slots);
-        let failed_client_checks = failed.clone().filter(|it| CLIENT_CHECKS.contains(it)).count();
-        let originals = self.last_primary().and_then(|it| it.slot_names.as_ref());
-        let copies = pg.and_then(|it| it.slot_names.as_ref()).into_iter().flatten();
-        let copies = copies
-            .filter(|name| !name.starts_with(SLOT_PREFIX) && originals.is_none_or(|all| all.contains(name)));
+        let failed_checks = fitness.failed_checks.iter().map(|(check, ..)| *check);
+        let (client_checks, other_checks): (Vec<Check>, Vec<Check>) = failed_checks
+            .filter(|check| *check != Check::Slots)
+            .partition(|check| CLIENT_CHECKS.contains(check));
+        let copies = self.slot_copies(pg);
         let last_primary = state.last_writable_grant().map(|it| it.holder).or(state.holder);
         Rank {
             is_eligible: fitness.is_eligible(),
             failed_attempt: Reverse(fitness.failed_attempt),
-            failed_client_checks: Reverse(failed_client_checks),
+            failed_client_checks: Reverse(client_checks.len()),
             is_healthy: fitness.is_healthy(),
             lost_slots: Reverse(fitness.lost_slots.len()),
             upgrade_slots: copies
-                .clone()
+                .iter()
                 .filter(|name| name.starts_with(UPGRADE_SLOT_PREFIX))
                 .count(),
             unusable_copies: Reverse(pg.map_or(0, |it| it.missing_slots.names.len())),
             has_space: !fitness.is_filling_up,
-            other_failed_checks: Reverse(failed.count() - failed_client_checks),
-            other_slots: copies.count(),
+            other_failed_checks: Reverse(other_checks.len()),
+            other_slots: copies.len(),
             priority: state.priority(node),
             is_at_primarys_site: last_primary.is_none_or(|it| !state.in_different_sites(it, node)),
             replays_quickly: fitness
@@ -288,17 +288,32 @@ impl<'a> Candidates<'a> {
         }
     }
 
+    /// Returns the slots in `pg` that are not the agents' own, and that the last primary may have had too.
+    fn slot_copies<'pg>(&self, pg: Option<&'pg PgObservation>) -> Vec<&'pg String> {
+        let originals = self.last_primary().and_then(|it| it.slot_names.as_ref());
+        let is_copy =
+            |name: &String| !name.starts_with(SLOT_PREFIX) && originals.is_none_or(|all| all.contains(name));
+        let names = pg.and_then(|it| it.slot_names.as_deref()).unwrap_or_default();
+        names.iter().filter(|name| is_copy(name)).collect()
+    }
+
     fn exclusion(&self, node: NodeId) -> Option<Exclusion<'a>> {
         let state = self.state;
         let watchdog = self.report(node).and_then(|it| it.watchdog.as_ref());
-        let missing = watchdog.filter(|it| it.required && it.state == WatchdogState::Absent);
-        match (state.members.get(&node), missing) {
-            (None, _) => Some(Exclusion::NotAMember),
-            (Some(member), _) if member.kind == MemberKind::Witness => Some(Exclusion::Witness),
-            _ if state.fenced.contains_key(&node) => Some(Exclusion::Fenced),
-            (_, Some(watchdog)) => Some(Exclusion::NoWatchdog(&watchdog.detail)),
-            _ if state.maintenance.contains(&node) => Some(Exclusion::Maintenance),
-            _ => state.no_failover_reason(node).map(Exclusion::Tag),
+        let missing_watchdog = watchdog.filter(|it| it.required && it.state == WatchdogState::Absent);
+        let Some(member) = state.members.get(&node) else {
+            return Some(Exclusion::NotAMember);
+        };
+        if member.kind == MemberKind::Witness {
+            Some(Exclusion::Witness)
+        } else if state.fenced.contains_key(&node) {
+            Some(Exclusion::Fenced)
+        } else if let Some(watchdog) = missing_watchdog {
+            Some(Exclusion::NoWatchdog(&watchdog.detail))
+        } else if state.maintenance.contains(&node) {
+            Some(Exclusion::Maintenance)
+        } else {
+            state.no_failover_reason(node).map(Exclusion::Tag)
         }
     }
 
@@ -340,7 +355,7 @@ impl NodeReport {
     pub fn is_filling_up(&self) -> bool {
         let free = self.pg.as_ref().and_then(|pg| pg.probes.wal_disk()?.free_bytes);
         free.zip(self.archive.as_ref())
-            .is_some_and(|(free, archive)| archive.ready.saturating_mul(16 << 20) > free)
+            .is_some_and(|(free, archive)| archive.ready.saturating_mul(DEFAULT_SEGMENT_BYTES) > free)
     }
 }
 
@@ -357,7 +372,8 @@ impl ClusterState {
         self.history.iter().rfind(|grant| grant.timeline == timeline)
     }
 
-    /// Returns the later grants that changed the primary, newest first.
+    /// Returns the grants after `last_writable_grant`, newest first. A `PledgeRepair` is omitted, because it keeps the
+    /// same primary running.
     pub fn grants_since_writes(&self) -> impl Iterator<Item = &EpochRecord> + Clone {
         let grants = self
             .history

@@ -2,6 +2,11 @@
 //! reserves a timeline number for its promotion.
 //!
 //! A command can contain any number, so an overflow must be rejected instead of causing a panic.
+//!
+//! PostgreSQL also takes a timeline number when a server is promoted manually, so granted timelines must be
+//! recognizable. A grant's timeline has a *mark*, a comment in its history file that names the grant. If it cannot have
+//! one, it follows a few unused numbers instead. The *feature level* is the protocol version that all agents
+//! understand.
 
 use super::outcome::conflict;
 use super::{Cause, ClusterState, EpochChange, Rejected};
@@ -44,16 +49,18 @@ impl ClusterState {
     /// A restored server reads its parent's history file from a repository, and would not copy a mark. So an epoch after
     /// a restore, a recovery or a site promotion has none until one of them has accepted writes.
     pub(super) fn mark_for(&self, change: &EpochChange) -> Option<TimelineMark> {
-        let last_was_ordinary =
-            self.holder.is_none() || self.promotion.is_some() || self.mark_of(self.timeline).is_some();
+        let is_first_grant = self.holder.is_none();
+        let has_accepted_writes = self.promotion.is_some();
+        let can_copy_mark = is_first_grant || has_accepted_writes || self.mark_of(self.timeline).is_some();
         match change.cause {
+            // The same primary keeps running on its timeline.
             Cause::PledgeRepair => self.mark_of(self.timeline),
             Cause::Adoption | Cause::Restore | Cause::Recovery => None,
             Cause::Creation
             | Cause::Failover
             | Cause::Switchover
             | Cause::ManualFailover
-            | Cause::Renewal => (self.marks_timelines() && last_was_ordinary).then_some(TimelineMark {
+            | Cause::Renewal => (self.marks_timelines() && can_copy_mark).then_some(TimelineMark {
                 epoch: self.epoch.next(),
                 at: change.at,
             }),
@@ -92,11 +99,12 @@ impl ClusterState {
         let mut last_grant = self.timeline;
         timelines.retain(|&timeline| {
             let is_marked = marks.get(&timeline).is_some_and(Option::is_some);
-            let is_later_grant = (is_marked && timeline > last_grant)
-                || timeline.0.saturating_sub(last_grant.0) >= self.timeline_step();
+            let follows_unused_numbers = timeline.0.saturating_sub(last_grant.0) >= self.timeline_step();
+            let is_later_grant = (is_marked && timeline > last_grant) || follows_unused_numbers;
             if is_later_grant {
                 last_grant = timeline;
             }
+            // A standby cluster (`following`) gets its timelines from its source, so it keeps all of them.
             is_later_grant || self.following.is_some() || self.was_granted(timeline)
         });
         timelines
@@ -115,18 +123,18 @@ impl ClusterState {
             .map(|position| position.timeline)
             .chain(newest_known)
             .fold(self.timeline, TimelineId::max);
-        highest
-            .0
-            .checked_add(self.mark_for(change).map_or_else(|| self.timeline_step(), |_| 1))
-            .map(TimelineId)
-            .ok_or_else(|| {
-                conflict(
-                    "timelines-used-up",
-                    format!(
-                        "a node reports timeline {highest}, and no higher timeline ID is available; move \
+        let step = match self.mark_for(change) {
+            Some(_) => 1,
+            None => self.timeline_step(),
+        };
+        highest.0.checked_add(step).map(TimelineId).ok_or_else(|| {
+            conflict(
+                "timelines-used-up",
+                format!(
+                    "a node reports timeline {highest}, and no higher timeline ID is available; move \
                      its data directory away to reinitialize it"
-                    ),
-                )
-            })
+                ),
+            )
+        })
     }
 }

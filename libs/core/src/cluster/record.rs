@@ -2,6 +2,9 @@
 //!
 //! The primary's agent keeps the record current in every repository, and sends it to `pgctl join`. Its field names are a
 //! stored format.
+//!
+//! A *repository* stores backups and archived WAL. The *feature level* is the protocol version that all agents
+//! understand.
 
 use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, CredentialRegistry, JobKind, Member};
@@ -145,6 +148,7 @@ impl ClusterState {
     #[must_use]
     pub fn record(&self, config: SharedConfig, secret: Option<Secret>) -> ClusterRecord {
         let mut members: Vec<_> = self.members.iter().collect();
+        // The primary (`holder`) comes first.
         members.sort_by_key(|(node, _)| self.holder != Some(**node));
         let mut tags = self.pending_tags.clone();
         tags.extend(
@@ -204,6 +208,7 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
+    /// Moves the tags that were kept by node name to the members that now have those names.
     pub(super) fn apply_pending_tags(&mut self) {
         for (node, member) in &self.members {
             if let Some(tags) = self.pending_tags.remove(&member.name) {
@@ -224,19 +229,19 @@ impl ClusterState {
                  list the clients in \"postgres.hba\" of node.toml",
             ));
         }
+        // Work on a copy, so that an error changes nothing.
         let mut imported = self.clone();
         // The only member has proposed this command, so it supports the level.
-        let needs_more = initial.is_new || !super::Settings::are_known_to_level_4(&initial.state.settings);
-        let level = if needs_more { SERVICE_LEVEL } else { RECORD_LEVEL };
+        let needs_service_level =
+            initial.is_new || !super::Settings::are_known_to_level_4(&initial.state.settings);
+        let level = if needs_service_level {
+            SERVICE_LEVEL
+        } else {
+            RECORD_LEVEL
+        };
         imported.raise_level(level, self.auto_standbys, at)?;
         if initial.is_new {
-            // A value from `[bootstrap]` in node.toml takes precedence.
-            let (current, defaults) = (self.settings.to_map(), super::Settings::default().to_map());
-            let settings = initial.state.settings.iter();
-            for (key, value) in settings.filter(|(key, _)| current.get(*key) == defaults.get(*key)) {
-                let assigned = imported.settings.assign(key, value);
-                assigned.map_err(|error| conflict("bad-settings", error.to_string()))?;
-            }
+            imported.assign_unless_configured(&initial.state.settings, &self.settings)?;
             imported.reschedule(&self.settings, at);
         } else {
             imported.merge_portable(&initial.state, at)?;
@@ -250,6 +255,23 @@ impl ClusterState {
         }
         *self = imported;
         Ok(Applied::Done)
+    }
+
+    /// Assigns those of `values` that still have their defaults in `configured`, so that a value from `[bootstrap]` in
+    /// `node.toml` takes precedence.
+    fn assign_unless_configured(
+        &mut self,
+        values: &BTreeMap<String, String>,
+        configured: &super::Settings,
+    ) -> Result<(), super::Rejected> {
+        let (current, defaults) = (configured.to_map(), super::Settings::default().to_map());
+        for (key, value) in values {
+            if current.get(key) == defaults.get(key) {
+                let assigned = self.settings.assign(key, value);
+                assigned.map_err(|error| conflict("bad-settings", error.to_string()))?;
+            }
+        }
+        Ok(())
     }
 
     /// Applies `Command::RecordRepository`, unless the ID has changed since the proposer read it as `previous_id`.

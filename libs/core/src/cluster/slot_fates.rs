@@ -7,6 +7,10 @@
 //! The decision considers every *grant* (the log entry that names the next primary, the *lease holder*) since a primary
 //! last accepted writes. The previous primary's slots are known from its last report (its *listing*), and from the
 //! *record* in the replicated state.
+//!
+//! In the history of grants, `position` is where the new primary's timeline forks. A grant that led to no writes is a
+//! *failed promotion*. The parameter `previous` is always the last observation of the primary that accepted writes
+//! last.
 
 use super::slot_record::SLOT_RECORD_LEVEL;
 use super::{Cause, ClusterState, EpochRecord, SyncMode, UNKNOWN_LOSS};
@@ -27,6 +31,7 @@ const PROMOTION_BYTES: u64 = 1 << 20;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LocalSlot {
     pub kind: LocalSlotKind,
+    /// PostgreSQL's `failover` property, with which the consumer waits for the synchronous standbys.
     pub failover: bool,
     /// Whether the node has seen the original since the previous primary last listed its slots.
     pub is_newer_than_listing: bool,
@@ -98,6 +103,7 @@ impl ClusterState {
         let mut kept = BTreeSet::new();
         for (name, slot) in local {
             let is_exposed = self.is_exposed(slot.failover, previous);
+            // `None` if no gap is known to protect the consumer, in which case a copy is dropped.
             let gap_bytes = if is_exposed {
                 self.required_gap(previous, segment_size)
             } else {
@@ -124,19 +130,31 @@ impl ClusterState {
             }
         }
 
-        let listing = previous.and_then(|pg| pg.slot_names.as_ref());
-        let others = listing
-            .into_iter()
-            .flatten()
-            .filter(|name| self.is_missed_after_promotion(name, own_names));
-        plan.lost = expected
-            .iter()
-            .copied()
-            .chain(others)
-            .filter(|name| !kept.contains(name))
-            .cloned()
-            .collect();
+        plan.lost = self.lost_slots(&expected, &kept, previous, own_names);
         plan
+    }
+
+    /// Returns the previous primary's slots that are not `kept`: the `expected` logical slots, and any other that
+    /// counts.
+    fn lost_slots(
+        &self,
+        expected: &BTreeSet<&String>,
+        kept: &BTreeSet<&String>,
+        previous: Option<&PgObservation>,
+        own_names: Option<&[String]>,
+    ) -> BTreeSet<String> {
+        let listing = previous
+            .and_then(|pg| pg.slot_names.as_deref())
+            .unwrap_or_default();
+        let others = listing
+            .iter()
+            .filter(|name| self.is_missed_after_promotion(name, own_names));
+        let mut lost: BTreeSet<String> = others.cloned().collect();
+        lost.extend(expected.iter().copied().cloned());
+        for name in kept {
+            lost.remove(name.as_str());
+        }
+        lost
     }
 
     /// Returns whether the original of the copy `slot` was dropped, or its consumer has moved on. `is_expected` is
@@ -151,6 +169,7 @@ impl ClusterState {
         let Some(last_writable) = self.last_writable_grant() else {
             return false;
         };
+        // `granted_before` is the last epoch before this cluster became a standby cluster.
         let was_standby_cluster = last_writable.epoch <= self.granted_before;
         if was_standby_cluster {
             // The consumers have continued on another cluster meanwhile.
@@ -206,8 +225,7 @@ impl ClusterState {
     fn end_before(&self, grant: &EpochRecord, previous: Option<&PgObservation>) -> Option<Lsn> {
         let observed = previous.and_then(PgObservation::position).map(|it| it.lsn);
         let is_only_grant = self.grants_since_writes().count() == 1;
-        let recorded = grant.previous_end.or(EpochRecord::clean_end(&grant.why));
-        recorded.or(observed.filter(|_| is_only_grant))
+        recorded_end_before(grant).or(observed.filter(|_| is_only_grant))
     }
 
     /// Returns a gap that covers the WAL which was discarded since the last writes, or `None` if no such gap is known.
@@ -219,14 +237,18 @@ impl ClusterState {
         let mut reached = self.end_of_last_writes(previous)?.0;
         let mut gap = MIN_GAP_BYTES;
         for grant in oldest_first {
-            reached = reached.max(self.end_before(grant, None).map_or(0, |end| end.0));
+            reached = reached.max(recorded_end_before(grant).map_or(0, |end| end.0));
             let Some(fork) = grant.position.map(|position| position.lsn.0) else {
+                // Without a fork, only the accepted loss is known. `UNKNOWN_LOSS` overflows, here and below, and so
+                // yields `None`.
                 reached = reached.checked_add(bounded_loss(grant))?;
                 continue;
             };
+            // The gap of this promotion covers the discarded WAL, and `MIN_GAP_BYTES` more.
             let discarded_until = fork.checked_add(bounded_loss(grant))?.max(reached);
             let gap_end = discarded_until.checked_add(MIN_GAP_BYTES)?;
             gap = gap_end - fork;
+            // If this promotion failed, its consumers may have got as far as the segment boundary after its gap.
             reached = gap_end
                 .checked_add(PROMOTION_BYTES)?
                 .checked_next_multiple_of(segment_size)?;
@@ -248,28 +270,47 @@ impl ClusterState {
         self.end_before(next_grant, previous).or(own_end)
     }
 
-    /// Returns whether the consumer of a slot may have received WAL that the lease holder lacks.
-    fn is_exposed(&self, failover: bool, observed: Option<&PgObservation>) -> bool {
-        // Consumers wait only for the members of a rule, even if those are too few to confirm a commit.
-        let mut earlier_rules = self.sync.iter().filter(|rule| rule.epoch < self.epoch);
-        let was_held_back = failover
-            && self.settings.sync_mode != SyncMode::Async
-            && earlier_rules.all(|rule| rule.members.len() >= rule.k as usize);
+    /// Returns whether the consumer of a slot may have received WAL that the lease holder lacks. `failover` is the
+    /// slot's property.
+    fn is_exposed(&self, failover: bool, previous: Option<&PgObservation>) -> bool {
+        // Such a consumer has received only WAL that synchronous standbys had flushed, which a failover preserves.
+        let was_held_back = failover && self.standbys_held_consumers_back();
+
+        // Pair each grant since the last writes with the one before it. Both sequences are newest first.
         let grants = self.grants_since_writes();
         let predecessors = grants.clone().skip(1).chain(self.last_writable_grant());
-        grants.zip(predecessors).any(|(grant, previous)| {
-            let keeps_all_wal = match grant.cause {
-                Cause::Creation | Cause::Adoption | Cause::Renewal | Cause::PledgeRepair => true,
-                Cause::Failover | Cause::ManualFailover => previous.holder == grant.holder,
-                Cause::Switchover => {
-                    let position = grant.position.map(|it| it.lsn);
-                    EpochRecord::continues_clean_shutdown(&grant.why, position)
-                        && self.end_before(grant, observed) <= position
-                }
-                Cause::Restore | Cause::Recovery => return true,
-            };
-            grant.may_have_lost_bytes.is_some() || !(keeps_all_wal || was_held_back)
+        grants.zip(predecessors).any(|(grant, predecessor)| {
+            let may_discard_commits = grant.may_have_lost_bytes.is_some()
+                || matches!(grant.cause, Cause::Restore | Cause::Recovery);
+            may_discard_commits || (!was_held_back && !self.keeps_all_wal(grant, predecessor, previous))
         })
+    }
+
+    /// Returns whether consumers of `failover` slots had to wait for enough standbys in the earlier epochs. They wait
+    /// only for the members of a synchronous rule, even if those are fewer than the `k` that must confirm a commit.
+    fn standbys_held_consumers_back(&self) -> bool {
+        let mut earlier_rules = self.sync.iter().filter(|rule| rule.epoch < self.epoch);
+        self.settings.sync_mode != SyncMode::Async
+            && earlier_rules.all(|rule| rule.members.len() >= rule.k as usize)
+    }
+
+    /// Returns whether the primary of `grant` has all WAL of the primary of `predecessor`, the grant before it.
+    fn keeps_all_wal(
+        &self,
+        grant: &EpochRecord,
+        predecessor: &EpochRecord,
+        previous: Option<&PgObservation>,
+    ) -> bool {
+        match grant.cause {
+            Cause::Creation | Cause::Adoption | Cause::Renewal | Cause::PledgeRepair => true,
+            Cause::Failover | Cause::ManualFailover => predecessor.holder == grant.holder,
+            Cause::Switchover => {
+                let position = grant.position.map(|it| it.lsn);
+                EpochRecord::continues_clean_shutdown(&grant.why, position)
+                    && self.end_before(grant, previous) <= position
+            }
+            Cause::Restore | Cause::Recovery => false,
+        }
     }
 
     /// Returns whether `pg` is an observation of the data directory that served clients last, from after its promotion.
@@ -279,6 +320,7 @@ impl ClusterState {
         let in_control_file = pg.control.map(|it| it.newest_timeline());
         let timeline = in_control_file.max(pg.position().map(|it| it.timeline));
         self.last_writable_grant().is_some_and(|grant| {
+            // The epoch's synchronous rule has the ID of its primary's data directory.
             let rule = self.sync.iter().find(|rule| rule.epoch == grant.epoch);
             let data = rule.and_then(|rule| rule.data.get(&grant.holder));
             data.is_some_and(|data| pg.data == Some(*data)) && timeline >= Some(grant.timeline)
@@ -304,4 +346,9 @@ fn bounded_loss(grant: &EpochRecord) -> u64 {
         (Some(bytes), Cause::Failover | Cause::Switchover) => bytes,
         (Some(_), _) => UNKNOWN_LOSS,
     }
+}
+
+/// Returns the end of the previous primary's WAL that `grant` records: in a field, or in the text of a clean shutdown.
+fn recorded_end_before(grant: &EpochRecord) -> Option<Lsn> {
+    grant.previous_end.or(EpochRecord::clean_end(&grant.why))
 }

@@ -1,6 +1,10 @@
 //! Decides which findings about its target a switchover accepts, and chooses the best acceptable target.
 //!
 //! A primary that does not serve its clients is not protected from a switchover, which may be the only way out.
+//!
+//! A *finding* is a problem in a node's `Fitness`. A target is *available* if a switchover to it can complete, and
+//! *harmless* if clients and replication slots would not suffer. The *takeover checks* (`Check`) are each agent's tests
+//! of what its node would need as a primary. `state.holder` is the primary.
 
 use super::fitness::CLIENT_CHECKS;
 use super::handover_checks::describe_failure;
@@ -64,7 +68,7 @@ pub enum SwitchoverPolicy {
     LosingSlots,
     /// The primary is about to stop anyway, so any eligible standby that streams from it will do.
     MachineStops,
-    /// The same, but the target must be better off.
+    /// The same, but the target must be healthy, and its disk must not be filling up too.
     DiskFull,
 }
 
@@ -145,10 +149,10 @@ impl<'a> Candidates<'a> {
             SwitchoverPolicy::LosingSlots
         };
         self.check_harmless(&self.assess(switchover.to), policy)?;
-        let is_protected = self.primary_condition() == PrimaryCondition::Serving
+        let primary_sorts_correctly = self.primary_condition() == PrimaryCondition::Serving
             && outcome(self.primary_report, Check::Collations) == Some(&CheckOutcome::Passed);
         match outcome(self.report(switchover.to), Check::Collations) {
-            Some(CheckOutcome::Unknown { why }) if is_protected => Err(self.error(
+            Some(CheckOutcome::Unknown { why }) if primary_sorts_correctly => Err(self.error(
                 TargetError::NOT_READY,
                 switchover.to,
                 &format!("is not known to sort like the primary: {why}"),
@@ -159,26 +163,14 @@ impl<'a> Candidates<'a> {
     }
 
     fn best_target(&self, policy: SwitchoverPolicy) -> Result<Fitness<'a>, TargetError> {
-        // A failing primary may be unable to change the synchronous set.
-        let must_be_synchronous = !policy.is_emergency() && !self.primary_condition().is_failing();
         let (mut available, mut rejections) = (Vec::new(), Vec::new());
         for standby in self.standbys() {
-            let why = match standby.exclusion {
-                Some(exclusion) => Some(exclusion.describe()),
-                None if must_be_synchronous && !self.is_synchronous(standby.node) => {
-                    Some("is not in the synchronous set")
-                }
-                None if policy == SwitchoverPolicy::DiskFull && !self.relieves_primary(&standby) => standby
-                    .health_problem
-                    .or(Some("is filling up with unarchived WAL")),
-                None => None,
-            };
-            match (why, self.check_available(&standby, policy)) {
-                (Some(why), _) => {
-                    rejections.push(format!("node \"{}\" {why}", self.state.name_of(standby.node)))
-                }
-                (None, Err(error)) => rejections.push(error.detail),
-                (None, Ok(())) => available.push(standby),
+            if let Some(why) = self.reason_to_pass_over(&standby, policy) {
+                rejections.push(format!("node \"{}\" {why}", self.state.name_of(standby.node)));
+            } else if let Err(error) = self.check_available(&standby, policy) {
+                rejections.push(error.detail);
+            } else {
+                available.push(standby);
             }
         }
         // Of equally fit nodes, the one that has replayed most becomes writable first.
@@ -203,6 +195,26 @@ impl<'a> Candidates<'a> {
         })
     }
 
+    /// Returns why `standby` is not chosen automatically, as text that follows its name.
+    fn reason_to_pass_over(&self, standby: &Fitness<'_>, policy: SwitchoverPolicy) -> Option<&'static str> {
+        if let Some(exclusion) = standby.exclusion {
+            return Some(exclusion.describe());
+        }
+        // A failing primary may be unable to change the synchronous set.
+        let must_be_synchronous = !policy.is_emergency() && !self.primary_condition().is_failing();
+        if must_be_synchronous && !self.is_synchronous(standby.node) {
+            return Some("is not in the synchronous set");
+        }
+        if policy == SwitchoverPolicy::DiskFull && !self.relieves_primary(standby) {
+            return Some(
+                standby
+                    .health_problem
+                    .unwrap_or("is filling up with unarchived WAL"),
+            );
+        }
+        None
+    }
+
     fn is_synchronous(&self, node: NodeId) -> bool {
         let state = self.state;
         state.settings.sync_mode == SyncMode::Async
@@ -220,8 +232,14 @@ impl<'a> Candidates<'a> {
         }
     }
 
-    /// Checks that a switchover to `target` can complete. An operator who names a node overrides maintenance and tags.
+    /// Checks that a switchover to `target` can complete.
     fn check_available(&self, target: &Fitness<'_>, policy: SwitchoverPolicy) -> Result<(), TargetError> {
+        self.check_eligible(target, policy)?;
+        self.check_replication(target, policy)
+    }
+
+    /// Checks that `target` may be promoted. An operator who names a node overrides maintenance and tags.
+    fn check_eligible(&self, target: &Fitness<'_>, policy: SwitchoverPolicy) -> Result<(), TargetError> {
         let (state, node) = (self.state, target.node);
         let name = state.name_of(node);
         let refuse = |id, finding: &str, hint: &str| Err(self.error(id, node, finding, hint));
@@ -265,6 +283,12 @@ impl<'a> Candidates<'a> {
                 &format!("Run \"pgctl member tag {name} --unset nosync\" first, or choose another node."),
             );
         }
+        Ok(())
+    }
+
+    /// Checks that `target` receives the primary's WAL, or can fetch it after the shutdown.
+    fn check_replication(&self, target: &Fitness<'_>, policy: SwitchoverPolicy) -> Result<(), TargetError> {
+        let refuse = |id, finding: &str, hint: &str| Err(self.error(id, target.node, finding, hint));
         match target.replication {
             Replication::Streaming => Ok(()),
             // It fetches the last WAL after the shutdown, for which an emergency leaves no time or space.
@@ -402,7 +426,8 @@ impl<'a> Candidates<'a> {
         }
     }
 
-    /// Returns the primary's anchor slots (`upgrade_OID`) that `node` lacks, unless the upgrade can do without them.
+    /// Returns the primary's anchor slots that `node` lacks, unless the upgrade can do without them. An *anchor slot*
+    /// (`upgrade_OID`) is a major upgrade's replication slot for one database.
     ///
     /// An upgrade that copies rows starts its copy again. The new cluster has no record of the upgrade, and its anchor
     /// slots are those that a rollback needs. Returns `None` if an upgrade needs the primary's slots, and they are unknown.
@@ -415,10 +440,8 @@ impl<'a> Candidates<'a> {
         let Some(names) = self.primary.and_then(|it| it.slot_names.as_ref()) else {
             return upgrade.is_none().then(Vec::new);
         };
-        let (copies, unusable) = (
-            self.observation(node).and_then(|it| it.slot_names.as_ref()),
-            self.missing_slots(node),
-        );
+        let copies = self.observation(node).and_then(|it| it.slot_names.as_ref());
+        let unusable = self.missing_slots(node);
         let is_anchor = |name: &str| {
             name.strip_prefix(UPGRADE_SLOT_PREFIX)
                 .is_some_and(|oid| oid.parse::<u32>().is_ok())
@@ -460,15 +483,10 @@ impl<'a> Candidates<'a> {
     /// The message names the slots, and the node that has them.
     pub fn check_failover_keeps_slots(&self, node: NodeId) -> Result<(), TargetError> {
         let lost = self.assess(node).lost_slots;
-        let better = self
-            .standbys()
-            .filter(|it| it.is_eligible() && it.standby.is_some() && it.lost_slots.len() < lost.len());
-        let keeper = better.max_by_key(|it| it.rank).map(|it| it.node);
-        let serving = self
-            .state
-            .holder
-            .filter(|it| PrimaryCondition::of(self.report(*it)) == PrimaryCondition::Serving);
-        let Some(keeper) = keeper.or(serving).filter(|_| !lost.is_empty()) else {
+        if lost.is_empty() {
+            return Ok(());
+        }
+        let Some(keeper) = self.node_with_more_slots(lost.len()) else {
             return Ok(());
         };
         Err(self.error(
@@ -481,6 +499,17 @@ impl<'a> Candidates<'a> {
             ),
             "Choose another node, or add --lose-slots.",
         ))
+    }
+
+    /// Returns the best standby that would lose fewer than `lost_count` slots, or else the primary if it is serving.
+    fn node_with_more_slots(&self, lost_count: usize) -> Option<NodeId> {
+        let better = self
+            .standbys()
+            .filter(|it| it.is_eligible() && it.standby.is_some() && it.lost_slots.len() < lost_count);
+        let best = better.max_by_key(|it| it.rank).map(|it| it.node);
+        let is_serving =
+            |node: &NodeId| PrimaryCondition::of(self.report(*node)) == PrimaryCondition::Serving;
+        best.or(self.state.holder.filter(is_serving))
     }
 }
 

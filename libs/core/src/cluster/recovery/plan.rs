@@ -73,15 +73,7 @@ pub fn plan(mut survivors: Surveys, options: Options) -> Result<Plan, Refusal> {
     let (state, applied) = (newest.state.clone(), newest.applied);
     survivors.retain(|node, _| state.members.contains_key(node));
     let lost_holder = check_majority_is_lost(&state, &survivors)?;
-    if state.system_id.is_none() || (state.holder.is_none() && state.following.is_none()) {
-        return Err(Refusal::NotBootstrapped);
-    }
-    if state.upgrade.is_some() {
-        return Err(Refusal::Upgrade);
-    }
-    if state.departure.is_some() {
-        return Err(Refusal::Departed);
-    }
+    check_state_is_recoverable(&state)?;
     let marks = granted_marks(&state, &survivors);
     let granted = granted_timelines(&state, &survivors, &marks);
     exclude_ambiguous_data(&mut survivors, &granted, &marks);
@@ -92,13 +84,10 @@ pub fn plan(mut survivors: Surveys, options: Options) -> Result<Plan, Refusal> {
         fetch_from,
     } = choose_data(&state, &survivors, &granted, options)?;
     check_repositories(&survivors, trusted, options)?;
-    let records = repositories(&survivors).filter_map(|(_, it)| it.record.as_ref());
-    let record = records
-        .filter(|record| record.cluster_id == state.cluster_id && record.sequence > state.next_event)
-        .max_by_key(|record| record.sequence);
+    let record = newer_record(&state, &survivors).cloned();
     let known_end = known_positions(&state, &survivors).fold(trusted, Position::max);
     Ok(Plan {
-        record: record.cloned(),
+        record,
         epoch: survivors
             .values()
             .map(|it| it.pledge)
@@ -120,7 +109,30 @@ pub fn plan(mut survivors: Surveys, options: Options) -> Result<Plan, Refusal> {
     })
 }
 
-/// Returns a lost voter, preferably the lease holder.
+fn check_state_is_recoverable(state: &ClusterState) -> Result<(), Refusal> {
+    // A bootstrapped cluster has a lease holder (its primary), or is a standby cluster (`following`).
+    if state.system_id.is_none() || (state.holder.is_none() && state.following.is_none()) {
+        return Err(Refusal::NotBootstrapped);
+    }
+    if state.upgrade.is_some() {
+        return Err(Refusal::Upgrade);
+    }
+    if state.departure.is_some() {
+        return Err(Refusal::Departed);
+    }
+    Ok(())
+}
+
+/// Returns the latest copy of the cluster's configuration in a repository, if it is newer than `state`. Its `sequence`
+/// is the number of the cluster's next event at that time.
+fn newer_record<'a>(state: &ClusterState, survivors: &'a Surveys) -> Option<&'a ClusterRecord> {
+    repositories(survivors)
+        .filter_map(|(_, it)| it.record.as_ref())
+        .filter(|record| record.cluster_id == state.cluster_id && record.sequence > state.next_event)
+        .max_by_key(|record| record.sequence)
+}
+
+/// Checks that no majority of the voters is running. Returns a lost voter, preferably the lease holder.
 fn check_majority_is_lost(state: &ClusterState, survivors: &Surveys) -> Result<NodeId, Refusal> {
     if state.voters.is_majority(&survivors.keys().copied().collect()) {
         let names: Vec<String> = survivors.keys().map(|node| state.name_of(*node)).collect();
@@ -159,6 +171,7 @@ fn choose_data(
     });
     let best = choices.max_by_key(|(own_end, choice)| {
         let is_fully_trusted = choice.trusted == choice.position;
+        // Without reports, the rank reflects only the state, such as tags and maintenance.
         let fitness = crate::cluster::Candidates::new(state, []).assess(choice.source);
         (
             choice.trusted,
@@ -191,22 +204,33 @@ fn choice_for(
         .max();
     let position = furthest_repository.map_or(own_end, |(end, _)| end);
 
-    // No grant continues a manual promotion's timeline, whatever the next number.
-    let is_granted = |end: &Position| granted.contains(&end.timeline);
-    let before_manual_promotion = survey
-        .ends()
-        .chain([position])
-        .take_while(|end| end.timeline <= state.timeline || is_granted(end));
-    let trusted = before_manual_promotion
-        .filter(is_granted)
-        .max()
-        .unwrap_or_default();
+    let trusted = trusted_end(survey, position, state, granted);
     Choice {
         source: node,
         position,
         trusted,
         fetch_from: furthest_repository.map(|(_, name)| name.clone()),
     }
+}
+
+/// Returns how far a node's WAL, which ends at `position`, is known to be in the cluster's history.
+fn trusted_end(
+    survey: &Survey,
+    position: Position,
+    state: &ClusterState,
+    granted: &BTreeSet<TimelineId>,
+) -> Position {
+    let mut trusted = None;
+    // Follow the node's timelines, oldest first.
+    for end in survey.ends().chain([position]) {
+        if granted.contains(&end.timeline) {
+            trusted = trusted.max(Some(end));
+        } else if end.timeline > state.timeline {
+            // No grant continues a manual promotion's timeline, whatever the next number.
+            break;
+        }
+    }
+    trusted.unwrap_or_default()
 }
 
 fn describe_unusable_data(state: &ClusterState, survivors: &Surveys) -> String {
@@ -263,6 +287,7 @@ fn exclude_ambiguous_data(survivors: &mut Surveys, granted: &BTreeSet<TimelineId
     }
 }
 
+/// Checks that no repository is unreadable or has WAL beyond `reachable`, unless `options` accept that.
 fn check_repositories(survivors: &Surveys, reachable: Position, options: Options) -> Result<(), Refusal> {
     if let Some((name, error)) = unreadable_repositories(survivors).next()
         && !options.ignore_unreadable_repositories
@@ -296,6 +321,7 @@ pub(super) fn unreadable_repositories(survivors: &Surveys) -> impl Iterator<Item
         .filter(|(name, _)| !repositories(survivors).any(|(readable, _)| readable == *name))
 }
 
+/// Returns every position that the old cluster is known to have reached.
 fn known_positions(state: &ClusterState, survivors: &Surveys) -> impl Iterator<Item = Position> {
     let promotion = state.promotion.map(|it| Position {
         timeline: it.timeline,
@@ -309,6 +335,7 @@ fn known_positions(state: &ClusterState, survivors: &Surveys) -> impl Iterator<I
         .flatten()
 }
 
+/// Returns the timelines that are in use on a survivor or in a repository, granted or not.
 fn known_timelines(survivors: &Surveys) -> impl Iterator<Item = TimelineId> {
     let archived = repositories(survivors).flat_map(|(_, it)| {
         let recorded = it.record.as_ref().map(|record| record.timeline);

@@ -1,4 +1,9 @@
-//! Builds the first state of the cluster that continues with the survivors.
+//! After the permanent loss of a majority, builds the first replicated state of the *successor*: the cluster that
+//! continues with the *survivors*, the members that still respond. The *source* is the survivor whose data is used.
+//!
+//! This promotes no node. It makes the state look as if a lost node were the primary (`holder`) of a new *epoch*, and
+//! requests a manual failover to the source. The usual safety checks (the *promotion gate*) then apply to that
+//! failover.
 
 use super::Plan;
 use crate::cluster::id_allocation::SITE_TIMELINE_GAP;
@@ -11,7 +16,7 @@ use crate::time::WallTime;
 use pg_formats::TimelineId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The lowest feature level of an agent that answers a survey.
+/// The lowest feature level (protocol version) of an agent that can take part in a recovery.
 const SURVEY_LEVEL: u64 = 4;
 /// The node IDs that are skipped, because the lost majority may have assigned them.
 const NODE_ID_GAP: u64 = 100;
@@ -67,7 +72,10 @@ impl Plan {
         Ok(state)
     }
 
+    /// Removes the lost members, and makes the survivors the voters. A lost node gets its tags back if it is added
+    /// again.
     fn keep_survivors(&self, state: &mut ClusterState, at: WallTime) -> Result<(), Rejected> {
+        // A synchronous rule that lists a member could prevent its deletion.
         state.sync.clear();
         for node in self
             .state
@@ -84,9 +92,10 @@ impl Plan {
         }
         state.next_node = state.next_node.saturating_add(NODE_ID_GAP);
         let voters = self.survivors.keys().copied().collect();
+        let lease_may_exist = false;
         state
             .voters
-            .install(self.applied.saturating_add(1), &[voters], false);
+            .install(self.applied.saturating_add(1), &[voters], lease_may_exist);
         state.unfence_node(self.source, at).map(drop)
     }
 
@@ -94,7 +103,9 @@ impl Plan {
     fn append_epoch(&self, state: &mut ClusterState, at: WallTime) {
         state.epoch = self.epoch.next();
         state.holder = Some(self.lost_holder);
+        // Skip the timelines that the lost majority may have reserved.
         state.timeline = TimelineId(self.timeline.0.saturating_add(SITE_TIMELINE_GAP));
+        // `granted_at` is the WAL position that the next primary must have reached.
         state.granted_at = Some(self.position);
         state.promotion = None;
         state.restores.restored = None;
