@@ -243,7 +243,8 @@ impl RepositorySlot {
         self.not_shared(view).map(|error| error.to_string())
     }
 
-    /// Returns the open repository without waiting. Returns `None` if it is not open, or if another task holds the lock.
+    /// Returns the open repository without waiting. Returns `None` if it is not open, or if another task holds the
+    /// lock.
     fn handle_if_available(&self) -> Option<Repository> {
         let handle = self.handle.try_lock().ok()?;
         handle.as_ref().map(|opened| opened.plain.clone())

@@ -7,6 +7,7 @@
 
 use super::job::{Job, StepFailure};
 use super::sql::Db;
+use super::statistics::Analyzed;
 use super::step_status::StepStatus;
 use super::{Rollouts, backfill, cleanup, concurrent, fingerprint, ledger, stored_statements, transaction};
 use agent_core::cluster::{
@@ -35,18 +36,23 @@ impl Rollouts {
 /// Adapts rollouts to `Runner`, the generic loop that executes and retries the steps of long operations.
 struct MoveExecutor<'a>(&'a Arc<Rollouts>);
 
+impl MoveExecutor<'_> {
+    /// Releases the advisory locks that keep a migration tool from running concurrently, unless this node is executing
+    /// a rollout.
+    fn release_unneeded_tool_lock(&self, state: &ClusterState) {
+        let current = state.rollouts.current.as_ref();
+        let is_running = current.is_some_and(|rollout| rollout.phase == RolloutPhase::Running);
+        if !is_running || (self.0.writable_epoch)().is_none() {
+            self.0.tool_lock.release();
+        }
+    }
+}
+
 impl Executor for MoveExecutor<'_> {
     type Step = (Epoch, RolloutAction);
 
     fn next(&self, state: &ClusterState) -> Next<Self::Step> {
-        let is_running = state
-            .rollouts
-            .current
-            .as_ref()
-            .is_some_and(|it| it.phase == RolloutPhase::Running);
-        if !is_running || (self.0.writable_epoch)().is_none() {
-            self.0.tool_lock.release();
-        }
+        self.release_unneeded_tool_lock(state);
         // There is nothing to do without a rollout, or on a witness, which has no PostgreSQL server.
         let (Some(rollout), Some(_)) = (&state.rollouts.current, &self.0.server) else {
             return Next::Idle;
@@ -198,17 +204,10 @@ async fn execute_step(job: &Job, number: u32, agent_session: &Db) -> Result<Step
         });
     }
     let step = job.step(number)?;
-    // This step continues a statement that was split into several steps. If the ledger lacks the earlier ones, go back
-    // and repeat them.
     if step.parts_before > 0 {
-        let completed_steps = ledger::completed(agent_session, job).await?;
-        if completed_steps < number {
-            record_verified_steps(job, completed_steps, LaterSteps::Reverted).await?;
-            return Err(StepFailure::Indeterminate(
-                "repeating the earlier steps of this statement".to_owned(),
-            ));
-        }
+        require_earlier_parts(job, number, agent_session).await?;
     }
+    let started_earlier = ledger_entry.is_some();
     match &step.class {
         StepClass::Transaction => transaction::execute(job, number, step, agent_session).await,
         StepClass::Backfill { table, set, filter } => {
@@ -217,17 +216,28 @@ async fn execute_step(job: &Job, number: u32, agent_session: &Db) -> Result<Step
         }
         StepClass::CreateIndex { table, .. } => {
             let oid = job.worker_session(step).await?.relation_oid(table).await?;
-            let report =
-                concurrent::execute(job, number, step, agent_session, ledger_entry.is_some()).await?;
-            super::statistics::Analyzed::read(agent_session, oid.as_slice())
-                .await?
-                .rebuild(agent_session)
-                .await;
+            let report = concurrent::execute(job, number, step, agent_session, started_earlier).await?;
+            // A new expression index has no planner statistics yet.
+            let analyzed = Analyzed::read(agent_session, oid.as_slice()).await?;
+            analyzed.rebuild(agent_session).await;
             Ok(report)
         }
-        // The step cannot run in a transaction. A ledger entry means that an earlier attempt has begun it.
-        _ => concurrent::execute(job, number, step, agent_session, ledger_entry.is_some()).await,
+        // The step cannot run in a transaction.
+        _ => concurrent::execute(job, number, step, agent_session, started_earlier).await,
     }
+}
+
+/// Step `number` continues a statement that was split into several steps. If the ledger lacks the earlier ones, this
+/// moves the replicated progress back and fails, so that they are repeated.
+async fn require_earlier_parts(job: &Job, number: u32, agent_session: &Db) -> Result<(), StepFailure> {
+    let completed_steps = ledger::completed(agent_session, job).await?;
+    if completed_steps >= number {
+        return Ok(());
+    }
+    record_verified_steps(job, completed_steps, LaterSteps::Reverted).await?;
+    Err(StepFailure::Indeterminate(
+        "repeating the earlier steps of this statement".to_owned(),
+    ))
 }
 
 /// Why steps that the replicated state counts as done may be missing from the database.

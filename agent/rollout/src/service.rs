@@ -280,6 +280,8 @@ impl Wire for RolloutService {
         reply.map(Response::new).map_err(sql_error_status)
     }
 
+    /// Reports which migration files were applied. Reads nothing while a rollout may be changing the database, and sets
+    /// `changing` if one may have done so before or during the reading.
     async fn migrations(
         &self,
         request: Request<wire::MigrationsRequest>,
@@ -290,7 +292,9 @@ impl Wire for RolloutService {
         self.ensure_primary()?;
         let before = self.rollouts.consensus.state();
         let mut reply = wire::MigrationsReply::default();
-        if !migrations::is_changing(&before, &before) {
+        // Comparing a state with itself tests only whether its rollout is active.
+        let is_rollout_active = migrations::is_changing(&before, &before);
+        if !is_rollout_active {
             if request.prepare {
                 ensure_no_upgrade_conflict(&before)?;
                 prepare_migrations(server, &request.database).await?;
@@ -302,6 +306,7 @@ impl Wire for RolloutService {
         Ok(Response::new(reply))
     }
 
+    /// Stores SQL text in the database, and returns the reference by which a step can name it.
     async fn store_statements(
         &self,
         request: Request<wire::StoreStatementsRequest>,

@@ -56,9 +56,9 @@ pub(super) async fn trace_steps(
     let temp_server = within(PREPARATION_TIMEOUT, server.scratch(database)).await??;
     let mut traced: Vec<wire::Traced> = Vec::new();
     for step in steps {
-        if let Some(last) = traced
-            .last()
-            .filter(|last| [NEEDS_ROWS, NEEDS_CONNECTION].contains(&last.not_traced.as_str()))
+        // The later steps depend on the one that stopped the trace, so they get the same result.
+        if let Some(last) = traced.last()
+            && stops_trace(last)
         {
             traced.push(last.clone());
             continue;
@@ -81,6 +81,11 @@ pub(super) async fn trace_steps(
     // Removing the server blocks.
     let _ = tokio::task::spawn_blocking(|| drop(temp_server)).await;
     Ok(traced)
+}
+
+/// Returns whether a step has failed only because the temporary server lacks rows or cannot reach another server.
+fn stops_trace(traced: &wire::Traced) -> bool {
+    [NEEDS_ROWS, NEEDS_CONNECTION].contains(&traced.not_traced.as_str())
 }
 
 /// Returns whether the error is a violated foreign key or an unpopulated materialized view, or was raised by a called
@@ -212,7 +217,7 @@ fn relevant_notice(notice: &str) -> Option<String> {
     ];
     patterns
         .iter()
-        .any(|pattern| text.starts_with(pattern) || text.contains(pattern))
+        .any(|pattern| text.contains(pattern))
         .then(|| text.to_owned())
 }
 

@@ -43,13 +43,7 @@ pub(super) async fn execute(
         } else {
             queue.wait_for_turn(report.tries).await?
         };
-        report.tries += 1;
-        let tries = report.tries;
-        job.update_status(|status| {
-            status.activity = "running";
-            status.tries = tries;
-            status.detail.clear();
-        });
+        begin_try(job, &mut report);
         let started = Instant::now();
         let timer = WaitTimer::default();
         let attempt = Attempt {
@@ -62,26 +56,43 @@ pub(super) async fn execute(
         };
         let run = attempt.run_with_deadline(&mut order, &statements);
         let (outcome, stall) = lock_monitor::measure_stall(agent, worker.pid, run).await;
-        report.stall_ms = report.stall_ms.max(stall);
         let held_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        if !step.may_wait_for_locks {
-            report.held_ms = report.held_ms.max(held_ms);
-        }
-        let stall_ms = report.stall_ms;
-        job.update_status(|status| status.stall_ms = stall_ms);
+        record_timing(job, step, &mut report, held_ms, stall);
         match outcome {
             Ok(analyzed) => {
                 report.took_ms = held_ms;
+                // Gather the planner statistics that the step has discarded.
                 analyzed.rebuild(agent).await;
                 return Ok(report);
             }
             Err(AttemptError::Locked(why)) => {
+                // The next attempt first locks the table on which this one has failed.
                 order.learn(&timer);
                 queue.back_off(report.tries, &why).await?;
             }
             Err(AttemptError::Failed(failure)) => return Err(failure),
         }
     }
+}
+
+/// Counts the next attempt, and shows it in the status.
+fn begin_try(job: &Job, report: &mut StepReport) {
+    report.tries += 1;
+    job.update_status(|status| {
+        status.activity = "running";
+        status.tries = report.tries;
+        status.detail.clear();
+    });
+}
+
+/// Records that an attempt ran for `held_ms`, and blocked another session for at most `stall_ms`.
+fn record_timing(job: &Job, step: &RolloutStep, report: &mut StepReport, held_ms: u64, stall_ms: u64) {
+    report.stall_ms = report.stall_ms.max(stall_ms);
+    // A step that may wait for its locks blocks no other session by waiting, so its time does not count.
+    if !step.may_wait_for_locks {
+        report.held_ms = report.held_ms.max(held_ms);
+    }
+    job.update_status(|status| status.stall_ms = report.stall_ms);
 }
 
 enum AttemptError {
@@ -173,10 +184,12 @@ impl Attempt<'_> {
                 .await
                 .map_err(StepFailure::from)?;
         }
+        if is_canceled_by_timer {
+            return Err(AttemptError::Locked(
+                "canceling statement due to lock timeout".to_owned(),
+            ));
+        }
         Err(match error_class {
-            _ if is_canceled_by_timer => {
-                AttemptError::Locked("canceling statement due to lock timeout".to_owned())
-            }
             SqlErrorClass::LockUnavailable => AttemptError::Locked(error.message),
             SqlErrorClass::ConnectionLost | SqlErrorClass::Permanent => StepFailure::from(error).into(),
         })

@@ -11,6 +11,9 @@
 //!
 //! In these methods, `old` and `new` are the primaries of the two clusters. A `ReplicationLink` replicates one database
 //! between them, and has a gap if it may have missed changes.
+//!
+//! `ReplicationLink::maintain` returns such a gap. It also advances the link's *anchor*, the slot that retains every
+//! change that the subscriber could still lose. A *note* is the upgrade's status message in the cluster state.
 
 use super::cutover::extension_updates::{self, UpdateMode};
 use super::endpoint::Endpoint;
@@ -166,18 +169,7 @@ impl UpgradeExecutor<'_> {
         };
         let databases = self.databases(&old).await?;
         if self.upgrade.copies_files {
-            self.subscribe_after_file_copy(&old, &new, &databases).await?;
-            if self.awaits_anchor_copies(&old).await? {
-                // PostgreSQL's own synchronization keeps a copy only after the original has advanced.
-                for database in &databases {
-                    let (from, to) = (&old, &new);
-                    ReplicationLink { from, to, database }.maintain().await?;
-                }
-                self.set_status("waiting for the standbys to copy the replication slots")
-                    .await;
-                return Ok(());
-            }
-            return self.check_copy_progress(&old, &new, &databases).await;
+            return self.continue_file_copy(&old, &new, &databases).await;
         }
         self.reporting_blockers(
             &old,
@@ -185,6 +177,28 @@ impl UpgradeExecutor<'_> {
         )
         .await?;
         self.check_copy_progress(&old, &new, &databases).await
+    }
+
+    /// Subscribes the new cluster, which already has the files. The copy is complete only once the old cluster's
+    /// standbys have the replication slots too, because a failover would otherwise lose them.
+    async fn continue_file_copy(
+        &self,
+        old: &Primary,
+        new: &Primary,
+        databases: &[Database],
+    ) -> Result<(), UpgradeError> {
+        self.subscribe_after_file_copy(old, new, databases).await?;
+        if !self.awaits_anchor_copies(old).await? {
+            return self.check_copy_progress(old, new, databases).await;
+        }
+        // PostgreSQL's own synchronization keeps a copy only after the original has advanced.
+        let (from, to) = (old, new);
+        for database in databases {
+            ReplicationLink { from, to, database }.maintain().await?;
+        }
+        self.set_status("waiting for the standbys to copy the replication slots")
+            .await;
+        Ok(())
     }
 
     /// Copies each schema, publishes the tables on both clusters, and subscribes. Starts over if a link has a gap.
@@ -371,19 +385,24 @@ impl UpgradeExecutor<'_> {
         }
         match request {
             Some(UpgradeRequest::Rollback) => self.roll_back().await,
-            Some(UpgradeRequest::Finish) if self.back_up_before_finish().await => {
-                // Hand this cluster's newest state to the new cluster first.
-                self.confirm_inheritance(&new.agent).await?;
-                self.advance_to(UpgradePhase::Finishing).await
-            }
-            // The request was dropped with a reason, or replaced by another one.
-            Some(UpgradeRequest::Finish) => Ok(()),
+            Some(UpgradeRequest::Finish) => self.begin_finish(&new).await,
             // With no request to roll back or finish, only report the health.
             _ => {
                 let replication = replication_status(&new, &old, &databases).await?;
                 self.report_health((&new, &old), replication, Flow::Reverse).await
             }
         }
+    }
+
+    /// Backs up the new cluster, and advances to `Finishing`.
+    async fn begin_finish(&self, new: &Primary) -> Result<(), UpgradeError> {
+        if !self.back_up_before_finish().await {
+            // The request was dropped with a reason, or replaced by another one.
+            return Ok(());
+        }
+        // Hand this cluster's newest state to the new cluster first.
+        self.confirm_inheritance(&new.agent).await?;
+        self.advance_to(UpgradePhase::Finishing).await
     }
 
     /// Records that `gap` makes a rollback impossible. Drops the operator's `request` if there is one, and otherwise

@@ -1,5 +1,9 @@
 //! Connects major upgrades to the procedure runner, the agent's loop for long operations: chooses the next step from
 //! the cluster state, and executes it.
+//!
+//! The *cutover* switches clients to the new cluster. `Switched` is the step afterward, with the operator's pending
+//! request if there is one, and `Hold` keeps replication disabled while the upgrade is paused. `self.writable` returns
+//! the epoch in which this node may write, if it is the primary.
 
 use super::error::UpgradeError;
 use super::executor::UpgradeExecutor;
@@ -97,6 +101,16 @@ impl Executor for Upgrades {
     }
 }
 
+/// Returns when to repeat `step` after a successful attempt.
+fn next_attempt(step: UpgradeStep) -> Then {
+    match step {
+        UpgradeStep::Hold | UpgradeStep::Follow | UpgradeStep::Switched(None) => OCCASIONALLY,
+        // `pg_upgrade` is prepared, and nothing happens until the operator requests the cutover.
+        UpgradeStep::Ready { cutover: false } => Then::RepeatAfter(Duration::from_secs(30)),
+        _ => SOON,
+    }
+}
+
 /// Whether clients may be waiting while `step` runs. Such a step has no deadline, and is retried without delay.
 fn may_block_clients(step: UpgradeStep) -> bool {
     use UpgradeStep::{BackUpAndFinish, Convert, CutOver, Enter, HandOver, Switched};
@@ -152,11 +166,7 @@ impl UpgradeExecutor<'_> {
             }
             UpgradeStep::HandOver => return self.hand_over().await,
         }
-        Ok(match step {
-            UpgradeStep::Hold | UpgradeStep::Follow | UpgradeStep::Switched(None) => OCCASIONALLY,
-            UpgradeStep::Ready { cutover: false } => Then::RepeatAfter(Duration::from_secs(30)),
-            _ => SOON,
-        })
+        Ok(next_attempt(step))
     }
 
     /// Hands the data directory that `pg_upgrade` has converted to the new cluster, and returns when to check again.
@@ -164,7 +174,8 @@ impl UpgradeExecutor<'_> {
         if !self.activate_new_cluster().await? {
             return Ok(Then::RepeatAfter(Duration::from_millis(200)));
         }
-        // A finish without a backup takes effect at once, without `mark_finished`.
+        // A finish without a backup takes effect at once, without `mark_finished`. So hand the old version's backups
+        // over to the new cluster's retention here.
         if self.upgrade.phase == UpgradePhase::Finished
             && let Err(why) = self.record_succession().await
         {

@@ -62,6 +62,17 @@ enum RequestError {
     Rename(io::Error),
 }
 
+/// What the server does if a fetch fails.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnError {
+    /// `get`
+    Stop,
+    /// `get-or-wait`
+    Wait,
+    /// `get-or-stream`
+    Stream,
+}
+
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args_os()
         .skip(1)
@@ -69,38 +80,15 @@ fn main() -> ExitCode {
         .collect();
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let code = match words.as_slice() {
-        ["--version" | "-V"] => {
-            let commit = option_env!("SOURCE_COMMIT").filter(|commit| !commit.is_empty());
-            let commit = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
-            writeln!(io::stdout(), "pgctl-wal {}{commit}", env!("CARGO_PKG_VERSION")).map_or(FAILED, |()| 0)
-        }
+        ["--version" | "-V"] => print_version(),
         [socket, "push", path] => push(Path::new(socket), path),
         [socket, "push", path, "--also", command] => {
             kept_command::push_and_run(Path::new(socket), path, command)
         }
-        [socket, "get", name, path] => get(
-            Path::new(socket),
-            &format!("get {name}"),
-            Path::new(path),
-            REPLY_TIMEOUT,
-            STOP,
-        ),
-        [socket, "get-or-wait", name, path] => get(
-            Path::new(socket),
-            &format!("get {name}"),
-            Path::new(path),
-            REPLY_TIMEOUT,
-            ABSENT,
-        ),
+        [socket, "get", name, path] => get(Path::new(socket), name, Path::new(path), OnError::Stop),
+        [socket, "get-or-wait", name, path] => get(Path::new(socket), name, Path::new(path), OnError::Wait),
         [socket, "get-or-stream", name, path] => {
-            let request = format!("follow {name}");
-            get(
-                Path::new(socket),
-                &request,
-                Path::new(path),
-                STANDBY_REPLY_TIMEOUT,
-                ABSENT,
-            )
+            get(Path::new(socket), name, Path::new(path), OnError::Stream)
         }
         _ => {
             log_error(
@@ -111,6 +99,12 @@ fn main() -> ExitCode {
         }
     };
     ExitCode::from(code)
+}
+
+fn print_version() -> u8 {
+    let commit = option_env!("SOURCE_COMMIT").filter(|commit| !commit.is_empty());
+    let commit = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
+    writeln!(io::stdout(), "pgctl-wal {}{commit}", env!("CARGO_PKG_VERSION")).map_or(FAILED, |()| 0)
 }
 
 fn push(socket: &Path, path: &str) -> u8 {
@@ -127,18 +121,22 @@ fn push(socket: &Path, path: &str) -> u8 {
     }
 }
 
-/// Fetches a file into `path`, and returns the exit code. `error_code` is the code for a failed request.
-fn get(socket: &Path, request: &str, path: &Path, timeout: Duration, error_code: u8) -> u8 {
-    match fetch(socket, request, path, timeout) {
+/// Fetches the WAL file `name` into `path`, and returns the exit code.
+fn get(socket: &Path, name: &str, path: &Path, on_error: OnError) -> u8 {
+    let (request, timeout) = match on_error {
+        OnError::Stop | OnError::Wait => (format!("get {name}"), REPLY_TIMEOUT),
+        OnError::Stream => (format!("follow {name}"), STANDBY_REPLY_TIMEOUT),
+    };
+    match fetch(socket, &request, path, timeout) {
         Ok(true) => 0,
         Ok(false) => ABSENT,
         // A standby asks several times a second, so its errors go to the agent's log and not to the server's.
-        Err(_) if error_code == ABSENT => ABSENT,
+        Err(_) if on_error != OnError::Stop => ABSENT,
         Err(error) => {
             log_error(&format!(
                 "could not fetch WAL file (request \"{request}\"): {error}"
             ));
-            error_code
+            STOP
         }
     }
 }

@@ -65,8 +65,8 @@ impl BackupJob {
         Ok(Some(behind.0))
     }
 
-    /// Waits until the standby has replayed `target`, or the timeout has passed, and returns its position. Does not wait
-    /// for a standby with an apply delay.
+    /// Waits until the standby has replayed `target`, or the timeout has passed, and returns its position. Does not
+    /// wait for a standby with an apply delay.
     async fn poll_replay(&self, source: &SourceFacts, target: Lsn) -> Result<Lsn, BackupError> {
         if source.is_delayed {
             return Ok(source.position);

@@ -1,8 +1,9 @@
 //! The queries with which a comparison reads tables and sequences, on the primary and on a replica alike.
 //!
-//! A table is read in ranges of blocks, each of which yields a `Digest`. Both servers use a `Reader`, a session with the
-//! same snapshot, so equal data gives equal digests. DDL escapes that snapshot: it can rewrite a table or change how its
-//! values are printed. It leaves a recent `xmax` in the system catalogs, which `is_redefined` and `names_changed` detect.
+//! A table is read in ranges of blocks, each of which yields a `Digest`. Both servers use a `Reader`, a session with
+//! the same snapshot, so equal data gives equal digests. DDL escapes that snapshot: it can rewrite a table or change
+//! how its values are printed. It leaves a recent `xmax` in the system catalogs, which `is_redefined` and
+//! `names_changed` detect.
 
 use super::CompareError;
 use super::server::Reader;
@@ -134,8 +135,8 @@ impl SequenceValue {
     }
 }
 
-/// Returns whether a transaction that the reader's snapshot may not see has updated or deleted any of these catalog rows.
-/// Each of `sources` is a catalog's name, optionally with a `WHERE` clause.
+/// Returns whether a transaction that the reader's snapshot may not see has updated or deleted any of these catalog
+/// rows. Each of `sources` is a catalog's name, optionally with a `WHERE` clause.
 async fn any_changed(reader: &Reader, sources: &[String]) -> Result<bool, CompareError> {
     let sources: Vec<String> = sources
         .iter()

@@ -1,7 +1,8 @@
 //! The steps by which a restore drill (a test restore) compares its backup with the primary. See [`crate::compare`].
 //!
 //! `read_primary` first takes digests of the primary's tables at one WAL position, and waits until that position is
-//! archived. `recover` then lets the restored server pause there, repeats the readings on it, and lets its recovery end.
+//! archived. `recover` then lets the restored server pause there, repeats the readings on it, and lets its recovery
+//! end.
 
 use super::error::DrillError;
 use super::temp_server::{PORT, TempServer};

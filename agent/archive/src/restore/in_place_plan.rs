@@ -27,8 +27,9 @@ use units::Size;
 const WAL_RESERVE_BYTES: u64 = 256 << 20;
 
 impl Archive {
-    /// Plans the restore in every repository, and chooses the one with the latest history. If `major` is set, the backup
-    /// must be of that PostgreSQL major version. `aside_wal` has the node's WAL if its data directory was set aside.
+    /// Plans the restore in every repository, and chooses the one with the latest history. If `major` is set, the
+    /// backup must be of that PostgreSQL major version. `aside_wal` has the node's WAL if its data directory was set
+    /// aside.
     pub(crate) async fn plan_in_place(
         &self,
         system_id: SystemId,

@@ -5,8 +5,8 @@
 //! Invariant: only WAL of one timeline history that contains the survivor's end of WAL is copied, in order and in whole
 //! files. An interrupted copy therefore leaves a valid data directory.
 //!
-//! `local_end` is where the survivor's own WAL ends, with its timeline history. An `Inventory` lists the archived WAL of
-//! an *incarnation*, the part of a repository that belongs to one cluster name and system identifier. A *mark* in a
+//! `local_end` is where the survivor's own WAL ends, with its timeline history. An `Inventory` lists the archived WAL
+//! of an *incarnation*, the part of a repository that belongs to one cluster name and system identifier. A *mark* in a
 //! history file distinguishes a promotion by pgctl from a manual one.
 
 use crate::Archive;

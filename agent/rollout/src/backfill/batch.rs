@@ -1,4 +1,8 @@
-//! Runs one batch of a backfill: a transaction that updates the next rows, and saves their last key in the ledger.
+//! Runs one batch of a *backfill*, the step of a schema change that updates a whole table in primary key order.
+//!
+//! A batch is one transaction. It updates the next rows, and saves their last key (the `position`) in the *ledger*, the
+//! progress table `pgctl.rollout_steps`, so that an interrupted backfill resumes exactly there. An `Entry` is the
+//! step's row in that table. Keys are passed as text array literals.
 
 use super::primary_key::{PrimaryKey, exactly};
 use super::{BackfillSpec, elapsed_ms};
@@ -28,6 +32,7 @@ pub(super) enum BatchOutcome {
 pub(super) struct Batch {
     /// The ledger entry after the batch.
     pub entry: Entry,
+    /// How long the `UPDATE` of the table took, and that of the ledger.
     pub update_ms: u64,
     pub ledger_update_ms: u64,
 }
@@ -46,10 +51,11 @@ pub(super) struct Batches<'a> {
     /// The index of `step` in the rollout's plan.
     pub number: u32,
     pub step: &'a RolloutStep,
+    /// The session that runs the batches.
     pub worker: &'a Db,
     pub key: &'a PrimaryKey,
     pub spec: BackfillSpec<'a>,
-    /// See [`Entry::bound`].
+    /// The table's maximum key at the start of the backfill, followed by the start time. No later key is updated.
     pub bound: &'a str,
 }
 
@@ -133,6 +139,7 @@ impl Batches<'_> {
             self.key.descending_order_sql(),
             list = self.key.column_list()
         );
+        // `exactly` selects output formats in which the key loses no precision.
         self.worker.optional_value::<String>(&exactly(&sql)).await
     }
 
@@ -147,6 +154,7 @@ impl Batches<'_> {
             "" => String::new(),
             filter => format!(" AND ({filter})"),
         };
+        // `again` is true for a row whose new key a later batch would reach.
         let sql = format!(
             "WITH changed AS (UPDATE {} SET {} WHERE {}{filter} RETURNING {} AS again) \
              SELECT count(*) AS changed_rows, count(*) FILTER (WHERE again) AS moved_rows FROM changed",
@@ -155,6 +163,7 @@ impl Batches<'_> {
             self.key.range_condition(after_key, last_key),
             self.key.range_condition(Some(last_key), self.bound)
         );
+        // A step can ask for `session_replication_role = replica`, which keeps ordinary triggers from firing.
         let as_replica = replica_mode::is_requested(self.step);
         if as_replica {
             replica_mode::set(self.worker, true).await?;

@@ -8,6 +8,9 @@
 //! * `reverse_replication` runs after the clients have moved.
 //!
 //! Consumers are the operator's own logical replication clients, whose slots move with the clients.
+//!
+//! A *gap* means that a subscriber may have missed changes. A *marker* is a commit whose arrival proves that all
+//! earlier ones have arrived. `step` and `detail` only label a future for the trace of the cutover's timing.
 
 use crate::cutover::database_pair::{DatabasePair, SlotOrigin};
 use crate::cutover::extension_rows::ExtensionRows;
@@ -42,33 +45,9 @@ pub(crate) async fn prepare(
     extension_rows: Vec<ExtensionRows>,
 ) -> Result<PreparedCutover, UpgradeError> {
     let databases = databases.iter().zip(extension_rows);
-    let mut pairs = try_join_all(databases.map(|(database, extension_rows)| async move {
-        let name = &database.name;
-        let pair = DatabasePair {
-            from: from.open(name).await?,
-            to: to.open(name).await?,
-            database: database.clone(),
-            sequences: Sequences::default(),
-            extension_rows,
-            consumers: Vec::new(),
-        };
-        // Check that the subscriber has not lost replicated commits in a failover of its own.
-        let link = ReplicationLink { from, to, database };
-        link.require_no_gap(&pair.from, &pair.to).await?;
-        // The cluster that serves clients is complete by definition, and becomes the subscriber.
-        continuity::record_baseline(&pair.from).await?;
-        pair.catch_up().await?;
-        // These steps are repeated while clients are paused. Running them now reveals failures before anything has to
-        // be reverted.
-        pair.require_no_prepared_transaction().await?;
-        let sequences = Sequences::prepare(&pair.from, &pair.to).await?;
-        let pair = DatabasePair { sequences, ..pair };
-        // Replace any slot left by a reverted attempt. Creating a slot is slow, so it happens before the pause.
-        slots::drop_slot(&pair.to, &pair.database).await?;
-        slots::create_reverse_slot(&pair.to, &pair.database).await?;
-        Ok::<_, UpgradeError>(pair)
-    }))
-    .await?;
+    let preparations =
+        databases.map(|(database, extension_rows)| prepare_database(from, to, database, extension_rows));
+    let mut pairs = try_join_all(preparations).await?;
     let without_slot = slot_copies::synchronize_to_standbys(to, &pairs).await?;
     // This comes last, because after a failure these slots would retain WAL on a cluster that has no consumers.
     for index in 0..pairs.len() {
@@ -78,6 +57,41 @@ pub(crate) async fn prepare(
         }
     }
     Ok(PreparedCutover { pairs, without_slot })
+}
+
+/// Opens the sessions for one database, waits for replication to catch up, and creates the reverse replication slot.
+async fn prepare_database(
+    from: &Primary,
+    to: &Primary,
+    database: &Database,
+    extension_rows: ExtensionRows,
+) -> Result<DatabasePair, UpgradeError> {
+    let name = &database.name;
+    let mut pair = DatabasePair {
+        from: from.open(name).await?,
+        to: to.open(name).await?,
+        database: database.clone(),
+        sequences: Sequences::default(),
+        extension_rows,
+        consumers: Vec::new(),
+    };
+    // Check that the subscriber has not lost replicated commits in a failover of its own.
+    let link = ReplicationLink { from, to, database };
+    link.require_no_gap(&pair.from, &pair.to).await?;
+    // The cluster that serves clients becomes the subscriber. It is complete by definition, so record that it has no
+    // gap.
+    continuity::record_baseline(&pair.from).await?;
+    pair.catch_up().await?;
+
+    // These steps are repeated while clients are paused. Running them now reveals failures before anything has to be
+    // reverted.
+    pair.require_no_prepared_transaction().await?;
+    pair.sequences = Sequences::prepare(&pair.from, &pair.to).await?;
+
+    // Replace any slot left by a reverted attempt. Creating a slot is slow, so it happens before the pause.
+    slots::drop_slot(&pair.to, &pair.database).await?;
+    slots::create_reverse_slot(&pair.to, &pair.database).await?;
+    Ok(pair)
 }
 
 impl PreparedCutover {
@@ -157,6 +171,7 @@ pub(crate) async fn finish_replication(
         drain.step("replicate the last changes"),
         copy_rest.step("compare the clusters")
     )?;
+    // Only now has the target received everything, so reverse replication sends none of it back.
     let position_reverse_slots = pairs
         .iter()
         .map(|pair| slots::start_reverse_slot_here(&pair.to, &pair.database));
@@ -166,8 +181,8 @@ pub(crate) async fn finish_replication(
         .map(drop)
 }
 
-/// Makes replication run from `from` to `to`, in case a pause, a reverted cutover or an interrupted rollback has left it
-/// otherwise. Returns the gap that prevents this, if there is one.
+/// Makes replication run from `from` to `to`, in case a pause, a reverted cutover or an interrupted rollback has left
+/// it otherwise. Returns the gap that prevents this, if there is one.
 pub(crate) async fn ensure_replication(
     from: &Primary,
     to: &Primary,

@@ -7,6 +7,11 @@
 //!
 //! Invariant: a cluster that never received an extension's rows is never their source, because the other cluster may
 //! have the only copy.
+//!
+//! Clients move from the source (`from`) to the target (`to`). `ExtensionRows::prepare` copies the rows while clients
+//! are active, and `synchronize` repeats that while they are paused. A *loss* is data that cannot be copied, which the
+//! operator must accept. A *selection* is the text of a `FROM` clause. An *undeclared* table belongs to an extension
+//! that has not declared it, so it is only checked for losses.
 
 use super::reconcile::{Difference, Direction, rejection};
 use crate::error::UpgradeError;
@@ -197,7 +202,9 @@ impl ExtensionRows {
         for (extension, mut tables) in std::mem::take(&mut self.by_extension) {
             tables.last_applied = tables.replacement_sql(from).await?;
             match query_without_timeout(to, &tables.last_applied).await {
-                Ok(_) => drop(self.by_extension.insert(extension, tables)),
+                Ok(_) => {
+                    self.by_extension.insert(extension, tables);
+                }
                 Err(error) => {
                     // Drop the error's detail, which quotes the whole row.
                     let why = rejection(error)?;
@@ -313,6 +320,7 @@ pub(crate) async fn undeclared_tables(from: &Session, to: &Session) -> Result<Ve
     changed_tables(from, to, UNDECLARED_TABLES).await
 }
 
+/// Like [`undeclared_tables`], for the tables that `tables_sql` selects.
 async fn changed_tables(
     from: &Session,
     to: &Session,
@@ -320,20 +328,27 @@ async fn changed_tables(
 ) -> Result<Vec<Difference>, UpgradeError> {
     let mut losses = Vec::new();
     for (name, scripts) in query_map::<String, String>(from, tables_sql, "name", "scripts").await? {
+        // `scripts` has the IDs of the transactions that ran the extension's scripts. Any other row is a user's.
         let written_later = format!("{name} WHERE xmin::text <> ALL ({})", sql_literal(&scripts));
         if !has_more_rows(from, &written_later, 0).await? {
             continue;
         }
-        if columns(to, &name).await?.is_empty()
-            || !has_more_rows(to, &name, 0).await?
-            || digest(from, &name).await? != digest(to, &name).await?
-        {
+        if differs_on_target(from, to, &name).await? {
             let detail =
                 "has rows that are not copied, because its extension does not declare them as user data";
             losses.push(Difference::new(format!("extension-table:{name}"), detail));
         }
     }
     Ok(losses)
+}
+
+/// Returns whether `table`, which has rows on the source, is missing, empty or different on the target.
+async fn differs_on_target(from: &Session, to: &Session, table: &str) -> Result<bool, UpgradeError> {
+    let exists = !columns(to, table).await?.is_empty();
+    if !exists || !has_more_rows(to, table, 0).await? {
+        return Ok(true);
+    }
+    Ok(digest(from, table).await? != digest(to, table).await?)
 }
 
 /// Returns the sum of the hashes of the table's rows.

@@ -1,5 +1,9 @@
-//! Finds the losses of a cutover that a comparison of the two clusters cannot show, or that must be known before the
-//! new cluster has any data. The plan and the cutover use the same queries.
+//! Predicts what the cutover of a major upgrade would lose, such as slots, unlogged rows and settings. Each loss is a
+//! `Difference`, which blocks the cutover unless the operator accepts it by name.
+//!
+//! These are the losses that a comparison of the two clusters cannot show, or that must be known before the new cluster
+//! has any data. `pgctl upgrade plan` and the cutover use the same queries. The *offline method* runs `pg_upgrade` on
+//! the stopped primary. A *trial* refreshes a copy of a materialized view in a transaction that is rolled back.
 
 use super::reconcile::{Difference, query_differences, rejection};
 use crate::endpoint::Endpoint;
@@ -86,6 +90,9 @@ pub(crate) enum RefreshTrial {
 /// Selects each materialized view that uses a function or operator that is not built in, directly or through views,
 /// with the statements of its trial. A second view takes no exclusive lock on the real one, and `REFRESH` runs the
 /// functions with only the owner's privileges.
+///
+/// `$EXECUTES` is true for [`RefreshTrial::Execute`]. It also becomes the `LIMIT`, so that the query otherwise never
+/// runs.
 const REFRESH_TRIALS: &str = "WITH RECURSIVE uses (view, classid, objid) AS ( \
       SELECT oid, tableoid, oid FROM pg_class WHERE relkind = 'm' \
       UNION SELECT view, d.refclassid, d.refobjid FROM uses u \
@@ -119,8 +126,9 @@ pub(crate) async fn unrefreshable_views(
         for (view, sql) in query_map::<String, String>(&session, &trials, "name", "trial").await? {
             let result = server.run_long(&session, &format!("BEGIN; {sql}")).await;
             query_without_timeout(&session, "ROLLBACK").await?;
+            let Err(error) = result else { continue };
             // Other errors on a server without rows prove nothing.
-            if let Some(error) = result.err().filter(|error| executes || is_unresolved_name(error)) {
+            if executes || is_unresolved_name(&error) {
                 let detail = format!("cannot be refreshed without a search path: {}", rejection(error)?);
                 views.push(Difference::new(
                     format!("materialized-view:{database}:{view}"),
@@ -134,5 +142,14 @@ pub(crate) async fn unrefreshable_views(
 
 /// Whether a table, a function or another object was not found.
 fn is_unresolved_name(error: &UpgradeError) -> bool {
-    matches!(error, UpgradeError::Sql(error) if matches!(error.code.as_deref(), Some("42P01" | "42883" | "42704")))
+    const UNDEFINED_TABLE: &str = "42P01";
+    const UNDEFINED_FUNCTION: &str = "42883";
+    const UNDEFINED_OBJECT: &str = "42704";
+    let UpgradeError::Sql(error) = error else {
+        return false;
+    };
+    matches!(
+        error.code.as_deref(),
+        Some(UNDEFINED_TABLE | UNDEFINED_FUNCTION | UNDEFINED_OBJECT)
+    )
 }

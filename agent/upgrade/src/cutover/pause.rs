@@ -1,5 +1,12 @@
-//! Begins and ends the pause of clients during a cutover or rollback: pauses the poolers, and records in the Raft log
-//! which cluster serves clients afterward.
+//! Begins and ends the pause of clients during a major upgrade's cutover or rollback, which switches them to the other
+//! cluster.
+//!
+//! `begin_switch` pauses the connection poolers, and enters a phase in which neither cluster accepts clients.
+//! `record_outcome` runs the remaining work within the pause limit. It then commits one of two Raft log entries: the
+//! switch, or its reversal. Both name the same *attempt*, and the state machine accepts only the first of them.
+//!
+//! `self.upgrade` is the upgrade's record as it was when the step began, and `self.upgrades` is the agent's upgrade
+//! service. A *consumer* is one of the operator's own logical replication clients.
 
 use super::cutover_database::{self, PreparedCutover};
 use crate::error::UpgradeError;
@@ -64,6 +71,7 @@ impl UpgradeExecutor<'_> {
     ) -> Result<Option<Instant>, UpgradeError> {
         let poolers = (self.upgrades.poolers)();
         let paused = OptionFuture::from(poolers.as_ref().map(|poolers| poolers.pause(backends)));
+        // The poolers stay paused at least until this guard is dropped. It is `None` if there are no poolers.
         let pooler_hold = match paused.await.transpose() {
             Ok(pooler_hold) => pooler_hold,
             Err(why) => {
@@ -79,13 +87,18 @@ impl UpgradeExecutor<'_> {
         if pooler_hold.is_some() {
             // Keep the hold until the local state shows the new phase. Otherwise the task that resumes the poolers
             // would still see a cluster that accepts clients.
-            let mut states = self.upgrades.consensus.watch();
-            let applied = states.wait_for(|state| {
-                state.upgrade.as_ref().map(|it| it.phase_since) != Some(self.upgrade.phase_since)
-            });
-            drop(tokio::time::timeout(WAIT_TIMEOUT, applied).await);
+            self.wait_for_phase_change().await;
         }
         Ok(Some(paused_at))
+    }
+
+    /// Waits until this node has applied a later phase than that in which the step began, or the timeout has passed.
+    async fn wait_for_phase_change(&self) {
+        let mut states = self.upgrades.consensus.watch();
+        let applied = states.wait_for(|state| {
+            state.upgrade.as_ref().map(|it| it.phase_since) != Some(self.upgrade.phase_since)
+        });
+        drop(tokio::time::timeout(WAIT_TIMEOUT, applied).await);
     }
 
     /// Lets the poolers resume, because the new cluster accepts clients.
@@ -106,15 +119,7 @@ impl UpgradeExecutor<'_> {
         success_phase: UpgradePhase,
         failure_phase: UpgradePhase,
     ) -> Result<(), UpgradeError> {
-        let limit = &self.upgrades.pause_limit;
-        let remaining = limit.get().saturating_sub(paused_at.elapsed());
-        let outcome = match tokio::time::timeout(remaining, work).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(UpgradeError::PauseTooLong {
-                limit: limit.get(),
-                next: limit.raise(),
-            }),
-        };
+        let outcome = self.run_within_pause_limit(paused_at, work).await;
         let recorded = match outcome {
             // The entry may have been committed despite an error. The log accepts whichever of the two entries comes
             // first.
@@ -129,9 +134,26 @@ impl UpgradeExecutor<'_> {
             self.revert_switch(attempt, failure_phase, why).await;
             return Ok(());
         }
-        limit.reset();
+        self.upgrades.pause_limit.reset();
         tracing::info!(after = %HumanDuration(paused_at.elapsed()), side = success_phase.name(), "recorded which cluster serves clients");
         self.wait_for_phase(success_phase).await.map(drop)
+    }
+
+    /// Runs `work` until the pause reaches its limit. A timeout raises the limit for the next attempt.
+    async fn run_within_pause_limit(
+        &self,
+        paused_at: Instant,
+        work: impl Future<Output = Result<(), UpgradeError>>,
+    ) -> Result<(), UpgradeError> {
+        let limit = &self.upgrades.pause_limit;
+        let remaining = limit.get().saturating_sub(paused_at.elapsed());
+        match tokio::time::timeout(remaining, work).await {
+            Ok(outcome) => outcome,
+            Err(_) => Err(UpgradeError::PauseTooLong {
+                limit: limit.get(),
+                next: limit.raise(),
+            }),
+        }
     }
 
     /// Proposes `failure_phase`, in which the clients stay on their cluster, and reports `why`.
@@ -155,12 +177,11 @@ impl UpgradeExecutor<'_> {
     ) -> Result<(), ProposeError> {
         let mut may_be_committed = false;
         loop {
-            match self.advance_from_sequence(attempt, phase).await {
-                Err(ProposeError::Unknown { .. })
-                    if paused_at.elapsed() < self.upgrades.pause_limit.get() =>
-                {
-                    may_be_committed = true
-                }
+            let result = self.advance_from_sequence(attempt, phase).await;
+            let has_time_left = paused_at.elapsed() < self.upgrades.pause_limit.get();
+            match result {
+                Err(ProposeError::Unknown { .. }) if has_time_left => may_be_committed = true,
+                // A repeated proposal is rejected if an earlier one was committed after all. The phase then shows that.
                 Err(ProposeError::Rejected(_))
                     if may_be_committed && self.wait_for_phase(phase).await.is_ok() =>
                 {

@@ -2,6 +2,9 @@
 //!
 //! Each job stores the port of the server on which it was scheduled, and connects to it. That port may now belong to
 //! the other cluster, or to no server. [`JobPorts`] corrects it.
+//!
+//! The *old port* can be *forwarded* to the cluster that serves clients. With `--replace`, each new server finally
+//! *moves* to the old port. `file.predecessor` is set while this agent runs next to the old cluster's agent.
 
 use crate::cutover::database_pair::DatabasePair;
 use crate::error::UpgradeError;
@@ -61,6 +64,7 @@ impl JobPorts {
             "nodeport IN ({old}, {new}) AND nodeport <> {port} AND ({USES_SOCKET} \
              OR nodename IN (current_setting('cron.host', true), 'localhost', '127.0.0.1', '::1'{hosts}))"
         );
+        // A standby cannot correct the jobs. It only reports that some are wrong.
         let find = format!("SELECT pg_is_in_recovery() FROM cron.job WHERE {is_wrong} LIMIT 1");
         let Some(is_standby) = session.rows(&find).await?.optional_value::<bool>()? else {
             // No job has a wrong port.
@@ -80,10 +84,14 @@ fn delay_at(second: Duration, duration: Duration) -> Duration {
     const MINUTE: Duration = Duration::from_secs(60);
     // A launcher notices a new minute within one second. The rest allows for a difference between the nodes' clocks.
     const MARGIN: Duration = Duration::from_secs(2);
-    match second + duration + MARGIN >= MINUTE {
-        true => (MINUTE + MARGIN).saturating_sub(second),
-        false => MARGIN.saturating_sub(second),
-    }
+    let would_reach_next_minute = second + duration + MARGIN >= MINUTE;
+    // Wait until `MARGIN` after the start of the next minute, or of this one.
+    let safe_second = if would_reach_next_minute {
+        MINUTE + MARGIN
+    } else {
+        MARGIN
+    };
+    safe_second.saturating_sub(second)
 }
 
 /// The sessions to the database that has the jobs, for one cutover or rollback.
@@ -153,7 +161,8 @@ async fn check_job_ports(
     let Some(known) = tokio::task::spawn_blocking(move || known_ports(&node_file)).await?? else {
         return Ok(None);
     };
-    if state.clients.refused.is_some() || server.postmaster().borrow().is_none() {
+    let rejects_clients = state.clients.refused.is_some();
+    if rejects_clients || server.postmaster().borrow().is_none() {
         return Ok(Some(CHECK_INTERVAL));
     }
     let runs_next_to_old_agent = file.predecessor.is_some();
@@ -178,6 +187,7 @@ async fn check_job_ports(
         };
         return Ok(Some(delay));
     }
+    // Every server has its final port, and every job is correct.
     tokio::fs::remove_file(file.config.node.state_dir.join(PORTS_FILE)).await?;
     Ok(None)
 }

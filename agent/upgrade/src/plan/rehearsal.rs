@@ -1,5 +1,9 @@
-//! Rehearses a major upgrade on a temporary server of the new version, with the routines of the real upgrade. The server
-//! gets the configuration, the schema and the rows of extension tables. The old server is only read.
+//! Rehearses a major upgrade on a temporary server of the new version, with the routines of the real upgrade. The
+//! server gets the configuration, the schema and the rows of extension tables. The old server is only read.
+//!
+//! The result is a `Prediction`. A `Successor` describes the new version's binaries and directories. The `Method`
+//! decides how the schema is loaded and what is compared: `CopyRows` uses only logical replication, `CopyFiles` runs
+//! `pg_upgrade` on a base backup and then replicates, and `Offline` runs it on the stopped primary.
 
 use crate::cutover::extension_rows::{ExtensionRows, undeclared_tables};
 use crate::cutover::extension_updates::{self, UpdateMode};
@@ -89,6 +93,7 @@ impl Rehearsal {
     /// Loads the roles and the schemas into the temporary server, and then compares it with the old server.
     async fn rehearse(&self, trial: &mut TrialServer) -> Result<Prediction, UpgradeError> {
         let is_binary_upgrade = self.method.runs_pg_upgrade();
+        // `-b` starts the server in binary upgrade mode, as `pg_upgrade` does.
         trial.start(if is_binary_upgrade { &["-b"] } else { &[] }).await?;
         trial.copy_globals(&self.dump_options()).await?;
         let (old, new) = (self.server.pg_upgrade().own_server(), trial.local.clone());
@@ -158,7 +163,8 @@ impl Rehearsal {
         }
         for difference in self.compare_database(old, new, database).await? {
             let difference = difference.in_database(database);
-            // This statement of the schema did not load, and the schema freeze would prevent a `REVOKE` later.
+            // A differing privilege means that a statement of the schema did not load. That counts as a failure,
+            // because the upgrade freezes the schema, which would prevent a `REVOKE` later.
             match difference.name.starts_with("privilege:") {
                 true => prediction.failures.push(difference.to_string()),
                 false => prediction.differences.push(difference),
@@ -176,6 +182,7 @@ impl Rehearsal {
         Ok(replicated.into_iter().map(|database| database.name).collect())
     }
 
+    /// Returns what the cutover would lose of one database. This changes the temporary server as the cutover would.
     async fn compare_database(
         &self,
         old: Endpoint<'_>,
@@ -183,15 +190,17 @@ impl Rehearsal {
         database: &str,
     ) -> Result<Vec<Difference>, UpgradeError> {
         let (from, to) = (old.open(database).await?, new.open(database).await?);
-        let unknown = losses::unlogged_on_standby(&from).await?;
+        let unlogged_tables = losses::unlogged_on_standby(&from).await?;
+        // This also copies the rows of extension tables, on which the extension updates in `compare_cluster` can
+        // depend.
         let mut differences = ExtensionRows::prepare(&from, &to, Direction::Cutover)
             .await?
             .losses;
         if self.method == Method::Offline {
-            // The files have every row. They were copied here only because an extension's update can depend on them.
-            return Ok(unknown);
+            // The real upgrade keeps the files, which have every row. So what this copy has lost does not count.
+            return Ok(unlogged_tables);
         }
-        differences.extend(unknown);
+        differences.extend(unlogged_tables);
         if self.method == Method::CopyRows {
             differences.extend(undeclared_tables(&from, &to).await?);
             differences.extend(reconcile_objects(&from, &to).await?);
@@ -200,6 +209,7 @@ impl Rehearsal {
         Ok(differences)
     }
 
+    /// Updates the temporary server's extensions, and returns the losses that `compare_database` does not cover.
     async fn compare_cluster(
         &self,
         old: Endpoint<'_>,

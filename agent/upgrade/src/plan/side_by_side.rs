@@ -1,7 +1,12 @@
-//! Finds what is unsafe while two clusters run side by side: jobs that the cluster without clients would run, and
-//! connections of a server to itself that would reach the other one.
+//! Finds what is unsafe while the old and the new cluster of a major upgrade run side by side: jobs that the cluster
+//! without clients would run, and connections of a server to itself that would reach the other one.
 //!
-//! `plan` reports the findings. A cutover looks again, and reports them as differences.
+//! The agent stops the jobs of that cluster with settings. `pg_cron` before 1.6 has no such setting, and is
+//! *unstoppable*: its jobs can only be kept from connecting, by an nf_tables rule that matches the server's control
+//! group. The *login block* keeps superusers from logging in to that cluster.
+//!
+//! `pgctl upgrade plan` reports the findings. The cutover, which switches clients to the new cluster, checks again, and
+//! reports them as differences that the operator must accept.
 
 use crate::cutover::reconcile::Difference;
 use crate::error::UpgradeError;
@@ -137,6 +142,15 @@ fn outdated_cron(why: &str) -> Finding {
     }
 }
 
+/// Returns a finding if an upgrade to version `to` cannot work around an unstoppable `pg_cron` on the old cluster.
+async fn check_unstoppable_cron(to: u32) -> Result<Option<Finding>, UpgradeError> {
+    if to < STOPPABLE_CRON_VERSION {
+        return Ok(Some(outdated_cron("for both PostgreSQL versions")));
+    }
+    let can_block_jobs = tokio::task::spawn_blocking(Redirects::can_match_control_groups).await?;
+    Ok((!can_block_jobs).then(|| outdated_cron("where nf_tables cannot match control groups")))
+}
+
 /// Inspects the local server and each of its databases. `to` is the new major version.
 async fn inspect(server: &Instance, state: &ClusterState, to: u32) -> Result<Findings, UpgradeError> {
     const SETTINGS: &[&str] = &["statement_timeout=30000", "standard_conforming_strings=on"];
@@ -148,12 +162,8 @@ async fn inspect(server: &Instance, state: &ClusterState, to: u32) -> Result<Fin
         ..Findings::default()
     };
     let is_unstoppable = has_rows(session.as_ref(), UNSTOPPABLE_CRON).await?;
-    if is_unstoppable && to < STOPPABLE_CRON_VERSION {
-        found.jobs.push(outdated_cron("for both PostgreSQL versions"));
-    } else if is_unstoppable && !tokio::task::spawn_blocking(Redirects::can_match_control_groups).await? {
-        found
-            .jobs
-            .push(outdated_cron("where nf_tables cannot match control groups"));
+    if is_unstoppable {
+        found.jobs.extend(check_unstoppable_cron(to).await?);
     }
     let is_single = state.data_members().count() == 1;
     let databases = ordinary_databases(&session.rows(DATABASES).await?)?;
@@ -213,7 +223,7 @@ impl UpgradeExecutor<'_> {
         old: &Primary,
         new: &Primary,
     ) -> Result<Vec<Difference>, UpgradeError> {
-        // The operator could not accept the findings at an earlier level.
+        // While some agents are too old for `--accept`, the operator could not accept the findings.
         if self.state.level < UPGRADE_OPTIONS_LEVEL {
             return Ok(Vec::new());
         }

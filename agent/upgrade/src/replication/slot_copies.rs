@@ -7,6 +7,10 @@
 //!
 //! From PostgreSQL 17 on, standbys synchronize slots automatically, but poll rarely on an idle server. So before the
 //! switch, this module prompts them and waits.
+//!
+//! A *file copy* builds the new cluster from a base backup (`--copy-files`). A database's *anchor* is the slot that
+//! retains the changes that the new cluster still needs, so losing it in a failover would mean repeating the copy. The
+//! subscription itself reads a disposable copy of the anchor, the *stream slot*.
 
 use crate::cutover::database_pair::DatabasePair;
 use crate::error::UpgradeError;
@@ -36,10 +40,13 @@ impl ReplicationLink<'_> {
     /// subscription must not exist yet, because its stream slot would not wait for the synchronous standbys.
     pub(super) async fn enable_anchor_failover(&self) -> Result<(), UpgradeError> {
         let name = &self.database.name;
-        if !self.from.supports_anchors
-            || is_subscribed(&self.to.open(name).await?).await?
-            || !supports_failover_slots(&self.from.open(name).await?).await?
-        {
+        if !self.from.supports_anchors {
+            return Ok(());
+        }
+        if is_subscribed(&self.to.open(name).await?).await? {
+            return Ok(());
+        }
+        if !supports_failover_slots(&self.from.open(name).await?).await? {
             return Ok(());
         }
         let sql = format!(
@@ -59,7 +66,24 @@ impl UpgradeExecutor<'_> {
     /// Returns whether a standby that could be promoted has yet to copy the anchors of a file copy.
     /// This ends after [`COPY_TIMEOUT`], so that a standby that is down does not block the upgrade.
     pub(crate) async fn awaits_anchor_copies(&self, old: &Primary) -> Result<bool, UpgradeError> {
+        let waited = Duration::from_millis(stamp().0.abs_diff(self.upgrade.phase_since.0));
+        if waited > COPY_TIMEOUT || self.promotable_standbys_have_anchors() {
+            return Ok(false);
+        }
+        // Standbys copy only failover slots, so without one there is nothing to wait for.
+        let session = old.open("postgres").await?;
+        let slots = slots_where(
+            &session,
+            &format!("starts_with(slot_name, '{UPGRADE_SLOT_PREFIX}')"),
+        )
+        .await?;
+        Ok(slots.iter().any(is_failover_slot))
+    }
+
+    /// Whether the agents' reports show that each standby that could be promoted is streaming, and has all anchors.
+    fn promotable_standbys_have_anchors(&self) -> bool {
         let (state, reports) = (self.state, (self.upgrades.reports)());
+        // Use every node's report, however old it is.
         let candidates = Candidates::in_view(state, &reports, |_| true);
         let is_ready = |node| {
             candidates
@@ -68,21 +92,10 @@ impl UpgradeExecutor<'_> {
                 && candidates.assess(node).replication == Replication::Streaming
         };
         let mut standbys = state.data_members().map(|(node, _)| node).filter(|node| {
-            state.holder != Some(*node)
-                && state.may_be_synchronous(*node)
-                && state.no_failover_reason(*node).is_none()
+            let is_primary = state.holder == Some(*node);
+            !is_primary && state.may_be_synchronous(*node) && state.no_failover_reason(*node).is_none()
         });
-        let waited = Duration::from_millis(stamp().0.abs_diff(self.upgrade.phase_since.0));
-        if waited > COPY_TIMEOUT || standbys.all(is_ready) {
-            return Ok(false);
-        }
-        let session = old.open("postgres").await?;
-        let slots = slots_where(
-            &session,
-            &format!("starts_with(slot_name, '{UPGRADE_SLOT_PREFIX}')"),
-        )
-        .await?;
-        Ok(slots.iter().any(is_failover_slot))
+        standbys.all(is_ready)
     }
 }
 
@@ -158,10 +171,12 @@ async fn wait_for_slot_copies(
         "SELECT count(*) FROM pg_replication_slots WHERE slot_name IN ({names}) AND synced AND NOT temporary \
          HAVING count(*) = {count}"
     );
-    while !query_without_timeout(&session, &copied_sql)
-        .await
-        .is_ok_and(|rows| !rows.is_empty())
-    {
+    loop {
+        // A failed query is retried like a missing copy.
+        let copied = query_without_timeout(&session, &copied_sql).await;
+        if copied.is_ok_and(|rows| !rows.is_empty()) {
+            return Ok(());
+        }
         if Instant::now() > deadline {
             return Err(UpgradeError::SlotSyncTimeout(SYNC_TIMEOUT));
         }
@@ -170,9 +185,9 @@ async fn wait_for_slot_copies(
             .await
             .is_err()
         {
+            // Reconnect. If that fails too, the next round tries again.
             session = standby.open("postgres").await.unwrap_or(session);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Ok(())
 }

@@ -1,4 +1,9 @@
 //! Looks up replication slots during a major upgrade, and creates, advances and drops the upgrade's own.
+//!
+//! For each database, the publisher has an *anchor* (`slot_name`), which retains every change that the subscriber could
+//! still lose, and a *stream slot*, a disposable copy of the anchor that the subscription reads. The *reverse slot* is
+//! the anchor on the cluster that receives the clients. It replicates their changes back, so that a rollback stays
+//! possible. A *file copy* builds the new cluster from a base backup instead of copying rows.
 
 use super::schema::UPGRADE_SCHEMA;
 use super::{
@@ -87,6 +92,7 @@ pub(crate) async fn start_reverse_slot_here(
     session: &Session,
     database: &Database,
 ) -> Result<(), UpgradeError> {
+    // This is the synchronous commit. It also stores the position at which reverse replication starts.
     continuity::record_reverse_start(session).await?;
     let sql = format!(
         "SELECT pg_replication_slot_advance('{}', pg_current_wal_flush_lsn())",
@@ -97,6 +103,8 @@ pub(crate) async fn start_reverse_slot_here(
 
 /// Creates the slot for a file copy and returns its LSN. This waits for running transactions. The slot does not survive
 /// a change of primary until `ReplicationLink::enable_anchor_failover` has changed it.
+///
+/// Disables `lock_timeout` for the rest of the session.
 pub(crate) async fn create_initial_slot(session: &Session, database: &Database) -> Result<Lsn, UpgradeError> {
     // The wait blocks no client. With a lock timeout, overlapping long transactions would fail every attempt.
     query_without_timeout(session, "SET lock_timeout = 0").await?;

@@ -70,7 +70,8 @@ impl Pusher {
     /// Returns `None` while that is unknown, so that the server asks again.
     pub(crate) fn is_own_file(&self, name: WalName) -> Option<bool> {
         let (view, data_dir) = ((self.view)(), &self.config.data_dir);
-        // Wait until the agent has loaded the cluster state, and the timeline is known to stem from a promotion by pgctl.
+        // Wait until the agent has loaded the cluster state, and the timeline is known to stem from a promotion by
+        // pgctl.
         if view.cluster_id.is_empty() || origin(data_dir, name, &view) != Origin::Cluster {
             return None;
         }

@@ -1,5 +1,8 @@
 //! Compares one replicated database between the two clusters of a major upgrade, and copies what logical replication
 //! does not. This precedes a cutover or rollback, which switches clients from the source (`from`) to the target (`to`).
+//!
+//! `reconcile` does the slow work while clients are active, and `reconcile_changes` repeats a small part while they are
+//! paused. Whatever cannot be made equal is a `Difference`, which blocks the switch unless the operator accepts it.
 
 use super::inventory::Inventory;
 use super::{Difference, Direction, large_objects, query_differences};
@@ -39,7 +42,8 @@ const MATERIALIZED_VIEWS: &str = "SET LOCAL search_path = pg_catalog; \
       WHERE d.refobjid <> source AND depth < 100) \
     SELECT view::regclass FROM reads GROUP BY view ORDER BY max(depth)";
 
-/// Identifies what was copied of the things that clients can change until the pause.
+/// Fingerprints of the large objects and privileges that `reconcile` has copied. Clients can change both until they are
+/// paused.
 pub(super) struct Versions {
     /// `None` if they changed during the copy.
     large_objects: Option<String>,
@@ -69,6 +73,8 @@ async fn privileges_version(session: &Session) -> Result<String, UpgradeError> {
 }
 
 /// Copies owners, privileges and comments, and returns the objects that still differ.
+///
+/// Leaves the session `to` with `session_replication_role = replica`, so ordinary triggers no longer fire in it.
 pub(crate) async fn reconcile_objects(from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
     // Keep the application's event triggers from firing on the target. They have already run on the source.
     query_without_timeout(to, "SET session_replication_role = replica").await?;
@@ -96,44 +102,35 @@ pub(super) struct Reconciled {
 }
 
 /// Copies what replication leaves out of one database, and compares the rest.
+///
+/// The order matters. The rows of extensions are copied first, because their triggers must fire and `reconcile_objects`
+/// disables triggers for the rest of the session. Materialized views are refreshed after all data that they can read.
 pub(super) async fn reconcile(
     link: &ReplicationLink<'_>,
     direction: Direction,
 ) -> Result<Reconciled, UpgradeError> {
     let name = &link.database.name;
     let (from, to) = tokio::try_join!(link.from.open(name), link.to.open(name))?;
+    // Read this before the copy, so that `reconcile_changes` notices a change during the copy.
     let privileges = privileges_version(&from).await?;
-    let has_extension_tables = "SELECT 1 FROM pg_catalog.pg_extension WHERE extconfig IS NOT NULL";
-    if !query_without_timeout(&from, has_extension_tables)
-        .await?
-        .is_empty()
-    {
-        // An extension's rows can refer to replicated ones.
-        wait_for_marker(&from, &to, link.database, MarkerKind::Cutover, CATCH_UP_TIMEOUT).await?;
-    }
-    // These rows come first, because the extension's triggers must fire and materialized views can read them.
-    let mut extension_rows = ExtensionRows::prepare(&from, &to, direction).await?;
+
+    let mut extension_rows = copy_extension_rows(link, &from, &to, direction).await?;
     let mut differences = std::mem::take(&mut extension_rows.losses);
     differences.extend(undeclared_tables(&from, &to).await?);
+
     differences.extend(reconcile_objects(&from, &to).await?);
+    // Record on the target which extensions' rows it has received.
     extension_rows.record_on(&to).await?;
     let large_objects = large_objects::synchronize_while_in_use(&from, &to).await?;
     differences.extend(large_objects.differences);
     if direction == Direction::Cutover {
         differences.extend(copy_ledger(&from, &to).await?);
     }
+
     differences.extend(unreplicated_objects(&from, direction).await?);
-    for table in unpublished_tables(&from, &to).await? {
-        let detail = "was created despite the schema freeze, so its rows are not replicated";
-        differences.push(Difference::new(format!("unpublished-table:{table}"), detail));
-    }
+    differences.extend(check_publication(&from, &to).await?);
     differences.extend(refresh_materialized_views(link, &from, &to).await?);
-    if let Err(why) = try_reverse_subscription(link, &from, &to).await {
-        differences.push(Difference::new(
-            "reverse-replication:subscription",
-            why.to_string(),
-        ));
-    }
+    differences.extend(check_reverse_replication(link, &from, &to).await);
     Ok(Reconciled {
         differences: differences.into_iter().map(|it| it.in_database(name)).collect(),
         versions: Versions {
@@ -142,6 +139,51 @@ pub(super) async fn reconcile(
         },
         extension_rows,
     })
+}
+
+/// Waits until the target has applied everything that the source has committed so far. This commits a change (the
+/// marker) on the source, and waits for replication to deliver it.
+async fn catch_up(link: &ReplicationLink<'_>, from: &Session, to: &Session) -> Result<(), UpgradeError> {
+    wait_for_marker(from, to, link.database, MarkerKind::Cutover, CATCH_UP_TIMEOUT).await
+}
+
+/// Copies the user data in the tables of extensions, which are not replicated.
+async fn copy_extension_rows(
+    link: &ReplicationLink<'_>,
+    from: &Session,
+    to: &Session,
+    direction: Direction,
+) -> Result<ExtensionRows, UpgradeError> {
+    let sql = "SELECT 1 FROM pg_catalog.pg_extension WHERE extconfig IS NOT NULL";
+    let has_extension_tables = !query_without_timeout(from, sql).await?.is_empty();
+    if has_extension_tables {
+        // An extension's rows can refer to replicated ones.
+        catch_up(link, from, to).await?;
+    }
+    ExtensionRows::prepare(from, to, direction).await
+}
+
+/// Returns a difference for each table that the publication lacks. Event triggers reject schema changes during an
+/// upgrade (the schema freeze), so there should be none.
+async fn check_publication(from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
+    let detail = "was created despite the schema freeze, so its rows are not replicated";
+    let tables = unpublished_tables(from, to).await?.into_iter();
+    Ok(tables
+        .map(|table| Difference::new(format!("unpublished-table:{table}"), detail))
+        .collect())
+}
+
+/// Returns a difference if the source could not subscribe to the target after the switch.
+async fn check_reverse_replication(
+    link: &ReplicationLink<'_>,
+    from: &Session,
+    to: &Session,
+) -> Option<Difference> {
+    let why = try_reverse_subscription(link, from, to).await.err()?;
+    Some(Difference::new(
+        "reverse-replication:subscription",
+        why.to_string(),
+    ))
 }
 
 /// While clients are paused: finds the rows that were written since [`reconcile`] and cannot be copied, and copies the
@@ -178,7 +220,7 @@ async fn refresh_materialized_views(
         .values::<String>()?;
     if !views.is_empty() {
         // Catch up first, so that no refreshed view is older than it is on the source.
-        wait_for_marker(from, to, link.database, MarkerKind::Cutover, CATCH_UP_TIMEOUT).await?;
+        catch_up(link, from, to).await?;
     }
     let mut differences = Vec::new();
     for view in views {

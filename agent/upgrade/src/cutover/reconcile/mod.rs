@@ -39,6 +39,10 @@ use std::time::{Duration, Instant};
 const CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(8);
 /// How many differences one message names.
 const MAX_DIFFERENCES_SHOWN: usize = 8;
+/// How many `--accept` options one message suggests.
+const MAX_OPTIONS_SHOWN: usize = 20;
+/// The SQLSTATE prefixes for a transaction rollback, insufficient resources, a lock timeout and operator intervention.
+const TRANSIENT_SQLSTATES: [&str; 4] = ["40", "53", "55P03", "57"];
 
 /// Selects the parameters that limit a server's subscriptions and are too low for `$DATABASES` more subscriptions.
 /// Each must cover those and the existing subscriptions other than the upgrade's own. `max_worker_processes` must be
@@ -105,9 +109,9 @@ pub(crate) async fn query_differences(session: &Session, sql: &str) -> Result<Ve
 /// Returns the server's reason for rejecting a statement. A lost connection, a deadlock, a lack of resources, a lock
 /// timeout or a cancellation stays an error, because it is no reason to accept a loss.
 pub(super) fn rejection(error: UpgradeError) -> Result<String, UpgradeError> {
-    let is_transient = |code: &str| ["40", "53", "55P03", "57"].iter().any(|it| code.starts_with(it));
+    let is_permanent = |code: &str| !TRANSIENT_SQLSTATES.iter().any(|prefix| code.starts_with(prefix));
     match error {
-        UpgradeError::Sql(error) if !error.code.as_deref().is_none_or(is_transient) => Ok(error.message),
+        UpgradeError::Sql(error) if error.code.as_deref().is_some_and(is_permanent) => Ok(error.message),
         error => Err(error),
     }
 }
@@ -121,7 +125,10 @@ pub(crate) fn require_accepted(upgrade: &Upgrade, differences: &[Difference]) ->
     if blocking.is_empty() {
         return Ok(());
     }
-    let options = blocking.iter().take(20).map(|it| pg_quote::shell_word(&it.name));
+    let options = blocking
+        .iter()
+        .take(MAX_OPTIONS_SHOWN)
+        .map(|it| pg_quote::shell_word(&it.name));
     Err(UpgradeError::UnacceptedDifferences {
         options: options.flat_map(|name| [" --accept ".to_owned(), name]).collect(),
         list: describe(&blocking),
@@ -136,6 +143,15 @@ pub(crate) fn describe(differences: &[&Difference]) -> String {
         parts.push(format!("and {} more", differences.len() - MAX_DIFFERENCES_SHOWN));
     }
     parts.join("; ")
+}
+
+/// Returns the notes for the operator about the differences that did not block the operation.
+fn remarks_on(differences: &[Difference]) -> Vec<String> {
+    if differences.is_empty() {
+        return Vec::new();
+    }
+    let all: Vec<&Difference> = differences.iter().collect();
+    vec![format!("differences: {}", describe(&all))]
 }
 
 /// The reconciliation for one cutover or rollback, which moves clients from `from` to `to`.
@@ -168,12 +184,9 @@ impl UpgradeGate<'_> {
     /// that the caller already knows.
     pub async fn pass(&self, mut all_differences: Vec<Difference>) -> Result<GateSnapshot, UpgradeError> {
         // This comes first, because the next step would copy these settings to the cluster that has no clients.
-        let mut overrides = login_block::differences(self.from).await?;
-        let reports = (self.executor.upgrades.reports)();
-        overrides.extend(login_block::outdated_agents(self.executor.state, &reports));
-        self.require_accepted(&overrides)?;
-        all_differences.extend(overrides);
+        all_differences.extend(self.check_login_block().await?);
         let (from, to) = tokio::try_join!(self.from.open("postgres"), self.to.open("postgres"))?;
+        // Let the upgrade's own subscriptions pass the login block, on the versions that need that.
         crate::replication::wal_senders::update_bypass(&to).await?;
         // Apply the roles before the databases, whose objects need them. They are applied again below, because a role
         // can be dropped only after its objects.
@@ -187,25 +200,14 @@ impl UpgradeGate<'_> {
         }
         all_differences.extend(self.check_subscriber_limits(&from).await?);
         if self.direction == Direction::Cutover {
-            all_differences.extend(losses::by_new_version(&from, &to).await?);
-            if self.executor.upgrade.copies_files {
-                // The real update must wait for `finish`, because a rollback needs the old versions.
-                let target = Endpoint::Primary(self.to);
-                all_differences.extend(extension_updates::update(target, UpdateMode::Trial).await?);
-            }
+            all_differences.extend(self.check_new_version(&from, &to).await?);
         }
         all_differences.extend(self.compare_configuration(&from).await?);
         let globals = self.read_globals(&from).await?;
         all_differences.extend(self.apply_globals(globals.clone(), &to).await?);
         // Fail on what the operator has not accepted, and report the rest as remarks.
         self.require_accepted(&all_differences)?;
-        let mut remarks = Vec::new();
-        if !all_differences.is_empty() {
-            remarks.push(format!(
-                "differences: {}",
-                describe(&all_differences.iter().collect::<Vec<_>>())
-            ));
-        }
+        let remarks = remarks_on(&all_differences);
         Ok(GateSnapshot {
             globals,
             session: from,
@@ -213,6 +215,28 @@ impl UpgradeGate<'_> {
             extension_rows,
             remarks,
         })
+    }
+
+    /// The *login block* keeps superusers from logging in to the cluster that has no clients, where their writes would
+    /// be lost. Returns the settings and outdated agents that would disable it, and fails unless they are accepted.
+    async fn check_login_block(&self) -> Result<Vec<Difference>, UpgradeError> {
+        let mut overrides = login_block::differences(self.from).await?;
+        let reports = (self.executor.upgrades.reports)();
+        overrides.extend(login_block::outdated_agents(self.executor.state, &reports));
+        self.require_accepted(&overrides)?;
+        Ok(overrides)
+    }
+
+    /// Returns what the new major version would lose, and the extensions that could not be updated there.
+    async fn check_new_version(&self, from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
+        let mut differences = losses::by_new_version(from, to).await?;
+        // A cluster that was copied as files still has the old versions of its extensions. The real update must wait
+        // for `finish`, because a rollback needs the old versions.
+        if self.executor.upgrade.copies_files {
+            let target = Endpoint::Primary(self.to);
+            differences.extend(extension_updates::update(target, UpdateMode::Trial).await?);
+        }
+        Ok(differences)
     }
 
     /// Copies or compares the template databases, with the new version's client programs.

@@ -1,7 +1,17 @@
-//! Keeps the subscribing cluster of a major upgrade from missing changes across its own crashes and failovers.
+//! Keeps the subscribing cluster of a major upgrade from missing changes across its own crashes and failovers. Such a
+//! miss is a *gap*. In each function, `from` is the publisher and `to` is the subscriber.
 //!
-//! A subscriber confirms changes that it can still lose. So it reads a disposable *stream slot*, while the *anchor* slot
-//! retains everything that is not known to be durable. The proof is in "Anchor slot" in `docs/safety.md`.
+//! A subscriber confirms changes that it can still lose, and a slot never resends them. So each database has two slots:
+//!
+//! * The *anchor* (`slot_name`) retains everything that is not known to be durable on the subscriber.
+//! * The *stream slot* is a disposable copy of the anchor. A subscription that reads one is *anchored*. Until its
+//!   tables are synchronized, a subscription reads the anchor directly.
+//!
+//! An anchored subscription needs a password file, which PostgreSQL deletes in any recovery. So after a crash or
+//! failover it cannot connect until `maintain` has given it a new stream slot. `record_baseline` notes on the
+//! subscriber that it has no gap. It commits synchronously, which makes all earlier commits durable.
+//!
+//! The proof is in "Anchor slot" in `docs/safety.md`.
 
 mod baseline;
 mod decide;
@@ -43,8 +53,8 @@ pub(super) fn unused_stream_slot_name(database: &Database) -> String {
     )
 }
 
-/// Returns the options for how a subscription commits. PostgreSQL 18 defaults to parallel apply workers, which the
-/// proof of the WAL marker excludes.
+/// Returns the options for how a subscription commits. PostgreSQL 18 defaults to parallel apply workers. They are
+/// turned off, because `wal_marker` infers from the position of a single worker that replication has caught up.
 pub(super) async fn commit_options(subscriber: &Session) -> Result<&'static str, UpgradeError> {
     let sql = "SELECT current_setting('server_version_num')::int >= 180000";
     Ok(match query_value::<bool>(subscriber, ACTION, sql).await? {
@@ -58,6 +68,16 @@ async fn alter_subscription(subscriber: &Session, change: &str) -> Result<(), Up
         "SET LOCAL session_replication_role = replica; ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} {change}"
     );
     execute_sql(subscriber, ACTION, &sql).await
+}
+
+/// pgctl 0.3.0 makes subscriptions synchronous, which cannot keep up with every load.
+async fn make_commits_asynchronous(subscriber: &Session) -> Result<(), UpgradeError> {
+    let mode = subscription_column::<String>(subscriber, "subsynccommit").await?;
+    if mode.is_some_and(|mode| mode != "off") {
+        let options = commit_options(subscriber).await?;
+        alter_subscription(subscriber, &format!("SET ({options})")).await?;
+    }
+    Ok(())
 }
 
 /// Returns the name of the subscription's stream slot, or `None` unless the subscription is anchored.
@@ -91,18 +111,12 @@ impl ReplicationLink<'_> {
             Action::RestartFromAnchor => self.restart_from_anchor(&from, &to).await?,
             Action::AdvanceAnchor => self.advance_anchor(&from, &to).await?,
         }
-        // pgctl 0.3.0 makes subscriptions synchronous, which cannot keep up with every load.
-        if subscription_column::<String>(&to, "subsynccommit")
-            .await?
-            .is_some_and(|mode| mode != "off")
-        {
-            alter_subscription(&to, &format!("SET ({})", commit_options(&to).await?)).await?;
-        }
+        make_commits_asynchronous(&to).await?;
         Ok(None)
     }
 
-    /// Fails if the subscriber may have a gap. Otherwise, a marker that the session `to` sees follows every earlier
-    /// commit.
+    /// Fails if the subscriber may have a gap. Otherwise, once the session `to` sees a replicated commit, it
+    /// also sees every earlier one.
     pub async fn require_no_gap(&self, from: &Session, to: &Session) -> Result<(), UpgradeError> {
         match self.next_action(from, to).await? {
             Action::ReportGap => Err(Gap::SubscriberFailedOver(self.database.name.clone()).into()),
@@ -129,14 +143,15 @@ impl ReplicationLink<'_> {
         Ok(())
     }
 
+    /// Decides from the subscription's state, and from the subscriber's promotions since its baseline.
     async fn next_action(&self, from: &Session, to: &Session) -> Result<Action, UpgradeError> {
-        let synchronized = "NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srsubid = pg_subscription.oid AND srsubstate <> 'r')";
+        let all_tables_ready = "NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srsubid = pg_subscription.oid AND srsubstate <> 'r')";
         let subscription = match assigned_stream_slot(to).await? {
             Some(slot) => Subscription::Anchored {
                 has_password: password_file::exists(to).await?,
                 has_stream_slot: confirmed_lsn(from, &slot).await?.is_some(),
             },
-            None => match subscription_column::<bool>(to, synchronized).await? {
+            None => match subscription_column::<bool>(to, all_tables_ready).await? {
                 Some(synchronized) => Subscription::Direct {
                     can_anchor: synchronized && self.from.supports_anchors,
                 },
@@ -146,6 +161,8 @@ impl ReplicationLink<'_> {
         Ok(decide(baseline::kept(self.to, to).await?, subscription))
     }
 
+    /// Moves the anchor to the stream slot's confirmed position. The order matters: that position is read first, then
+    /// `record_baseline` makes everything before it durable on the subscriber, and only then may the anchor pass it.
     async fn advance_anchor(&self, from: &Session, to: &Session) -> Result<(), UpgradeError> {
         let slot = assigned_stream_slot(to).await?.ok_or(UpgradeError::NoValue)?;
         let confirmed = confirmed_lsn(from, &slot).await?;
@@ -160,6 +177,9 @@ impl ReplicationLink<'_> {
         execute_sql(from, "advance the anchor slot", &sql).await
     }
 
+    /// Gives the subscription a new stream slot. The password file is written only after the slot is assigned, so that
+    /// no worker can connect to the previous slot.
+    ///
     /// If this is interrupted, the subscription may stay disabled until the next `subscribe`.
     async fn restart_from_anchor(&self, from: &Session, to: &Session) -> Result<(), UpgradeError> {
         let slot = self.replace_stream_slot(from).await?;
@@ -202,6 +222,7 @@ impl ReplicationLink<'_> {
         Ok(slot)
     }
 
+    /// Disables the subscription, and terminates its workers until none is left.
     async fn stop_worker(&self, to: &Session) -> Result<(), UpgradeError> {
         alter_subscription(to, "DISABLE").await?;
         let terminate = "(SELECT count(pg_terminate_backend(pid)) FROM pg_stat_subscription WHERE subid = pg_subscription.oid)";

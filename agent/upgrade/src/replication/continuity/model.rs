@@ -4,24 +4,37 @@
 //! The test explores every interleaving of an apply worker, failures of both clusters, and the agent's statements. A
 //! `World` is one state, whose positions count the publisher's commits. A `Mutant` is a deliberate flaw in the
 //! protocol, which the model must detect.
+//!
+//! A subscription is *anchored* once it reads a stream slot. It then needs a password file, which any recovery of the
+//! subscriber deletes. `Kept` is what the subscriber has certainly kept through its promotions.
 
 use super::decide::{Action, Kept, Subscription, decide};
 use std::collections::BTreeSet;
 
+/// The number of commits on the publisher.
 const COMMITS: u8 = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mutant {
+    /// A recovery keeps the password file.
     PasswordSurvivesRecovery,
+    /// The password file is written before the new stream slot is assigned.
     PasswordBeforeSlot,
+    /// The anchor advances without a synchronous commit on the subscriber.
     AdvanceWithoutCommit,
+    /// That commit precedes the reading of the confirmed position.
     CommitBeforeReading,
+    /// A stream slot is assigned while the worker still reads the anchor.
     AnchorWithRunningWorker,
+    /// A new stream slot has the old name, so a failover of the publisher can bring the old one back.
     ReusedSlotName,
+    /// A subscription that reads the anchor itself is assumed to survive a failover.
     TrustsDirectSubscription,
+    /// A failover that loses synchronous commits is treated like one that keeps them.
     IgnoresAcceptedLoss,
 }
 
+/// One action of the agent. A failure can occur between any two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Statement {
     CopyAnchor,
@@ -37,6 +50,7 @@ enum Statement {
 /// The part of the subscriber that its WAL determines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Data {
+    /// The replication origin: the last commit that was applied.
     origin: u8,
     has_skipped: bool,
     anchored: bool,
@@ -45,22 +59,26 @@ struct Data {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct World {
+    /// The subscribing cluster's servers.
     primary: Data,
     standby: Data,
     /// `None` if there was no promotion.
     kept: Option<Kept>,
     has_password: bool,
     worker_reads_anchor: bool,
+    /// The confirmed positions of the slots on the publisher.
     anchor: u8,
     stream: Option<u8>,
-    /// The anchor and the stream slot on the publisher's standby.
-    synchronized: (u8, Option<u8>),
+    /// Their copies on the publisher's standby.
+    anchor_copy: u8,
+    stream_copy: Option<u8>,
     /// The agent's remaining statements, and the position that it has read or copied.
     pending: &'static [Statement],
     position: u8,
 }
 
 impl World {
+    /// Returns the agent's decision. Two mutants overestimate what the subscriber has kept.
     fn action(self, mutant: Option<Mutant>) -> Action {
         let kept = match (self.kept, mutant) {
             (None, _) | (Some(Kept::SynchronousCommits), Some(Mutant::TrustsDirectSubscription)) => {
@@ -99,6 +117,7 @@ impl World {
         self
     }
 
+    /// Executes the agent's next statement. Returns `None` if there is none, or if it fails.
     fn execute(mut self, mutant: Option<Mutant>) -> Option<World> {
         let (statement, rest) = self.pending.split_first()?;
         self.pending = rest;
@@ -108,9 +127,10 @@ impl World {
             Statement::AssignSlot => {
                 (self.primary.anchored, self.stream) = (true, Some(self.position));
                 self.standby = self.primary;
-                self.synchronized
-                    .1
-                    .take_if(|_| mutant != Some(Mutant::ReusedSlotName));
+                // The standby's copy has the previous slot's name, so it no longer counts.
+                if mutant != Some(Mutant::ReusedSlotName) {
+                    self.stream_copy = None;
+                }
             }
             Statement::WritePassword => self.has_password = true,
             Statement::Enable => self.primary.disabled = false,
@@ -136,13 +156,16 @@ impl World {
         (!self.primary.disabled).then_some(self)
     }
 
+    /// Promotes the subscriber's standby. With `Kept::Unknown`, it has lost every commit.
     fn fail_subscriber(mut self, kept: Kept, mutant: Option<Mutant>) -> World {
         if kept == Kept::Unknown {
             self.standby.origin = 0;
         }
         self.primary = self.standby;
         self.kept = Some(self.kept.map_or(kept, |before| before.min(kept)));
-        self.has_password &= mutant == Some(Mutant::PasswordSurvivesRecovery);
+        if mutant != Some(Mutant::PasswordSurvivesRecovery) {
+            self.has_password = false;
+        }
         self.worker_reads_anchor = false;
         // The agent's session has ended, but advancing the anchor does not need it.
         self.pending = match self.pending {
@@ -153,23 +176,25 @@ impl World {
     }
 
     fn successors(self, mutant: Option<Mutant>) -> impl Iterator<Item = World> {
-        let (anchor, stream) = self.synchronized;
         let always = [
             self.plan(mutant),
             self.fail_subscriber(Kept::SynchronousCommits, mutant),
             self.fail_subscriber(Kept::Unknown, mutant),
+            // The subscriber's standby catches up.
             World {
                 standby: self.primary,
                 ..self
             },
+            // The publisher's standby synchronizes the slots.
             World {
-                synchronized: (self.anchor, self.stream),
+                anchor_copy: self.anchor,
+                stream_copy: self.stream,
                 ..self
             },
             // The publisher fails over.
             World {
-                anchor,
-                stream,
+                anchor: self.anchor_copy,
+                stream: self.stream_copy,
                 ..self
             },
         ];
