@@ -2,6 +2,9 @@
 //!
 //! Every request that changes state carries a unique ID. If its response is lost, it can be resent to another agent
 //! without being executed twice.
+//!
+//! An agent that has not caught up with a Raft leader marks its responses as *stale*. Such a response is used only if no
+//! other agent has a current one.
 
 use crate::failure::{FailedAttempt, Failure};
 use crate::request_error::RequestError;
@@ -227,20 +230,11 @@ impl Session {
         intent: Intent,
         rpc: &impl AsyncFn(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
-        let (mut tried, mut stale) = (Attempts::default(), None);
-        let endpoints = self.endpoints.iter().enumerate().cycle();
-        for (index, endpoint) in endpoints
-            .skip(self.first.load(Ordering::Relaxed))
-            .take(self.endpoints.len())
-        {
-            let answer = with_wait_notice(endpoint, async {
-                let channel = self.connect(endpoint).await.map_err(AttemptError::NotSent)?;
-                let answer = tokio::time::timeout(self.timeout, rpc(channel)).await;
-                answer
-                    .map_err(|_| AttemptError::Lost(RequestError::NoResponseWithin(self.timeout)))?
-                    .map_err(AttemptError::from_status)
-            });
-            match answer.await {
+        let mut tried = Attempts::default();
+        // The first stale response, with its endpoint.
+        let mut stale = None;
+        for (index, endpoint) in self.endpoints_in_order() {
+            match with_wait_notice(endpoint, self.try_agent(endpoint, rpc)).await {
                 Ok(response) if intent == Intent::Write => {
                     self.first.store(index, Ordering::Relaxed);
                     return Ok(response.into_inner());
@@ -257,6 +251,29 @@ impl Session {
         };
         self.accept_stale_state(intent, endpoint)?;
         Ok(response)
+    }
+
+    /// Returns each endpoint once, with its index, starting at the agent that accepted the last write.
+    fn endpoints_in_order(&self) -> impl Iterator<Item = (usize, &String)> {
+        let first = self.first.load(Ordering::Relaxed);
+        self.endpoints
+            .iter()
+            .enumerate()
+            .cycle()
+            .skip(first)
+            .take(self.endpoints.len())
+    }
+
+    async fn try_agent<T>(
+        &self,
+        endpoint: &str,
+        rpc: &impl AsyncFn(Channel) -> Result<Response<T>, Status>,
+    ) -> Result<Response<T>, AttemptError> {
+        let channel = self.connect(endpoint).await.map_err(AttemptError::NotSent)?;
+        match tokio::time::timeout(self.timeout, rpc(channel)).await {
+            Ok(answer) => answer.map_err(AttemptError::from_status),
+            Err(_) => Err(AttemptError::Lost(RequestError::NoResponseWithin(self.timeout))),
+        }
     }
 
     /// Warns once that the agent at `endpoint` has outdated state, or fails if `intent` needs the current state.
@@ -296,7 +313,8 @@ impl Session {
                 }
             }
             // If the request never reached an agent, there is no outcome to wait for.
-            if (!opened && !tried.sent) || began.elapsed() > RECONNECT_TIMEOUT {
+            let may_have_arrived = opened || tried.sent;
+            if !may_have_arrived || began.elapsed() > RECONNECT_TIMEOUT {
                 return Err(tried.failure(Intent::Write));
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -374,8 +392,11 @@ pub fn is_unknown_method(status: &Status) -> bool {
     let is_reserved = ["requires role \"agent\"", "needs the role agent"]
         .iter()
         .any(|words| status.message().contains(words));
-    status.code() == tonic::Code::Unimplemented
-        || status.code() == tonic::Code::PermissionDenied && is_reserved
+    match status.code() {
+        tonic::Code::Unimplemented => true,
+        tonic::Code::PermissionDenied => is_reserved,
+        _ => false,
+    }
 }
 
 /// Awaits `work`, and prints a notice on standard error if the agent is slow.

@@ -1,4 +1,7 @@
 //! `pgctl leave`: the inverse of `pgctl init` and `pgctl join`, for the cluster or for this machine.
+//!
+//! The agents carry out the *departure*, and this command starts it and waits for each node. In a `DepartureStatus`,
+//! `notes` lists what ends, `result` is set once the node has left, and `obstacle` is why it has not yet.
 
 mod this_node;
 
@@ -155,7 +158,9 @@ async fn wait_for(
                 continue;
             }
             match status(&session.for_endpoint(peer.clone(), POLL_TIMEOUT)).await {
-                Ok(node) if node.result.is_some() => drop(finished.insert(name, node)),
+                Ok(node) if node.result.is_some() => {
+                    finished.insert(name, node);
+                }
                 Ok(node) => obstacles.push(format!(
                     "{name}: {}",
                     node.obstacle.as_deref().unwrap_or("in progress")

@@ -1,4 +1,7 @@
 //! `pgctl recover`: continues with the surviving nodes after the permanent loss of a majority.
+//!
+//! The command asks an agent for a plan, has the user confirm it, and sends it to the plan's *source*: the survivor with
+//! the most WAL. The survivors then restart as a new cluster with a new ID, and the command waits for its primary.
 
 use super::CommandContext;
 use super::effect::{is_reporting, warn};
@@ -138,8 +141,17 @@ fn describe(plan: &RecoveryPlan) -> Vec<String> {
     lines
 }
 
-async fn status(session: &Session, check_repositories: bool) -> Result<RecoveryStatus, Failure> {
-    let request = RecoveryStatusRequest { check_repositories };
+/// Whether the agent also tests its repositories, and reports their errors.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Repositories {
+    Check,
+    Skip,
+}
+
+async fn status(session: &Session, repositories: Repositories) -> Result<RecoveryStatus, Failure> {
+    let request = RecoveryStatusRequest {
+        check_repositories: repositories == Repositories::Check,
+    };
     let rpc = async |channel| RecoveryClient::new(channel).get_recovery(request).await;
     session.call_with_channel(Intent::Read, rpc).await
 }
@@ -148,24 +160,29 @@ async fn status(session: &Session, check_repositories: bool) -> Result<RecoveryS
 async fn is_already_started(session: &Session, failure: &Failure) -> bool {
     let ids = ["majority-alive", "other-cluster", "survivor-not-ready"];
     matches!(failure, Failure::Refused { id, .. } if ids.contains(&id.as_str()))
-        && status(session, false).await.is_ok_and(|it| it.in_progress)
+        && status(session, Repositories::Skip)
+            .await
+            .is_ok_and(|it| it.in_progress)
 }
 
 /// Returns the new cluster once it has got as far as it can without more nodes.
 async fn recovered_cluster(session: &Session, plan: Option<&RecoveryPlan>) -> Option<Cluster> {
     let rpc = async |mut client: Client| client.get_cluster(GetClusterRequest {}).await;
     let cluster = session.call(Intent::Confirm, rpc).await.ok()?;
-    let status = status(session, false).await.ok()?;
-    let has = |role: &str| {
+    let status = status(session, Repositories::Skip).await.ok()?;
+    let has_role = |role: &str| {
         cluster
             .members
             .iter()
             .any(|it| is_reporting(it) && it.role == role)
     };
-    let is_done = cluster.writable
-        || (status.lacks_standbys && has("primary"))
-        || (status.standby_cluster && has("standby"));
-    (is_done && plan.is_none_or(|plan| plan.former_cluster_id != cluster.cluster_id)).then_some(cluster)
+    // In strict mode, commits wait until more nodes have joined. A standby cluster never becomes writable.
+    let waits_for_standbys = status.lacks_standbys && has_role("primary");
+    let is_running_standby_cluster = status.standby_cluster && has_role("standby");
+    let is_done = cluster.writable || waits_for_standbys || is_running_standby_cluster;
+    // An agent that has not restarted yet still reports the former cluster.
+    let is_new_cluster = plan.is_none_or(|plan| plan.former_cluster_id != cluster.cluster_id);
+    (is_done && is_new_cluster).then_some(cluster)
 }
 
 async fn finish(
@@ -188,12 +205,13 @@ async fn finish(
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     // A witness has no repositories, so ask the primary.
+    // `holder` marks it.
     let primary = cluster.members.iter().find(|member| member.holder);
     let session = primary.map_or_else(
         || session.clone(),
         |it| session.for_endpoint(it.peer.clone(), NO_TIMEOUT),
     );
-    let status = status(&session, true).await;
+    let status = status(&session, Repositories::Check).await;
     let outcome = Outcome {
         cluster_id: cluster.cluster_id,
         primary: cluster.holder,

@@ -71,7 +71,8 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let plan = plan(&ctx.session, args).await?;
     // A node is unconfirmed if it has not reported on the current settings, so it is unknown whether it needs a
     // restart. The planned nodes are restarted anyway, but the command then fails.
-    let (changed, unconfirmed_nodes) = (!plan.nodes.is_empty(), &plan.unconfirmed);
+    let unconfirmed_nodes = &plan.unconfirmed;
+    let changed = !plan.nodes.is_empty();
     if changed {
         restart(ctx, args, &plan, due).await?;
     } else if unconfirmed_nodes.is_empty() {
@@ -224,17 +225,22 @@ async fn restart(
         ),
         None => {
             follow(ctx, &request.request, plan.nodes.clone()).await?;
-            let cluster = ctx.session.cluster().await?;
-            // A primary that had to be killed is replaced by a failover.
-            if plan.in_place && !plan.primary.is_empty() && cluster.holder != plan.primary {
-                eprintln!(
-                    "warning: {} is no longer the primary; see \"pgctl history\"",
-                    plan.primary
-                );
-            }
-            reject_if_still_pending(&cluster, &plan.nodes)
+            check_result(&ctx.session.cluster().await?, plan)
         }
     }
+}
+
+/// Compares the cluster after the restart with what `plan` has promised. `holder` names the primary.
+fn check_result(cluster: &Cluster, plan: &RestartPlan) -> Result<(), Failure> {
+    let was_to_stay_primary = plan.in_place && !plan.primary.is_empty();
+    // A primary that had to be killed is replaced by a failover.
+    if was_to_stay_primary && cluster.holder != plan.primary {
+        eprintln!(
+            "warning: {} is no longer the primary; see \"pgctl history\"",
+            plan.primary
+        );
+    }
+    reject_if_still_pending(cluster, &plan.nodes)
 }
 
 /// Fails if one of the `restarted` nodes still reports a pending restart.
@@ -331,30 +337,19 @@ async fn follow(ctx: &CommandContext, request_id: &str, mut remaining: Vec<Strin
             });
         }
         last_contact = Instant::now();
-        // `left` lists the nodes that have not restarted yet. A node that is no longer in it has restarted, unless the
-        // restart has failed.
-        let not_yet_restarted = active.map(|active| active.left.clone()).unwrap_or_default();
-        let has_not_failed = ended.is_none_or(|ended| ended.succeeded);
-        let restarted = remaining.extract_if(.., |name| has_not_failed && !not_yet_restarted.contains(name));
-        for name in restarted {
+        // `left` lists the nodes that have not restarted yet. It is empty once the restart has ended.
+        let left = active.map(|active| active.left.clone()).unwrap_or_default();
+        if let Some(failed) = ended.filter(|ended| !ended.succeeded) {
+            return Err(not_restarted(&failed.message));
+        }
+        for name in remaining.extract_if(.., |name| !left.contains(name)) {
             output::step(ctx.format, format!("{name}: restarted"))?;
             last_progress = Instant::now();
         }
-        match ended {
-            Some(ended) if ended.succeeded => {
-                // Give every agent time to report the result, so that the user's next command sees it.
-                session.wait_until_visible().await;
-                return Ok(());
-            }
-            Some(ended) => {
-                return Err(Failure::Refused {
-                    id: "not-restarted".to_owned(),
-                    message: limits::one_line(&ended.message),
-                    hint: "Fix the cause, and repeat the command. \"pgctl explain\" and \"pgctl events\" show more."
-                        .to_owned(),
-                });
-            }
-            None => {}
+        if ended.is_some() {
+            // Give every agent time to report the result, so that the user's next command sees it.
+            session.wait_until_visible().await;
+            return Ok(());
         }
         if last_progress.elapsed() > WAIT_NOTICE_INTERVAL {
             last_progress = Instant::now();
@@ -363,7 +358,16 @@ async fn follow(ctx: &CommandContext, request_id: &str, mut remaining: Vec<Strin
     }
 }
 
-/// Shows what the `remaining` nodes are waiting for.
+fn not_restarted(message: &str) -> Failure {
+    Failure::Refused {
+        id: "not-restarted".to_owned(),
+        message: limits::one_line(message),
+        hint: "Fix the cause, and repeat the command. \"pgctl explain\" and \"pgctl events\" show more."
+            .to_owned(),
+    }
+}
+
+/// Shows what the `remaining` nodes are waiting for. A member's `trouble` is its current error.
 fn print_wait_notice(cluster: &Cluster, remaining: &[String]) {
     for member in cluster
         .members

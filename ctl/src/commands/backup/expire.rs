@@ -76,7 +76,7 @@ struct RepositoryExpiry {
     expiry: ExpiryReport,
 }
 
-/// One incarnation in one repository, with the policy that applies to it.
+/// One incarnation (the backups and WAL of one cluster name and system identifier) in one repository, with its policy.
 struct Archive {
     opened: OpenedRepository,
     policy: RetentionPolicy,
@@ -87,20 +87,12 @@ struct Archive {
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let (format, is_dry_run) = (globals.output, args.consent.dry_run);
     let which = args.which.select_to_change(globals).await?;
-    let running_backups = match schedule::running_job_ids(globals).await {
-        Ok(running_backups) => running_backups,
-        Err(_) => {
-            eprintln!(
-                "could not ask an agent for running backups: unfinished backups with no writes for two \
-                 days are treated as abandoned"
-            );
-            Vec::new()
-        }
-    };
+    let running_backups = running_backups(globals).await;
     let repositories = match is_dry_run {
         true => which.open_each().await?,
         false => which.open_each_to_change().await?,
     };
+    // The notice tells the agents that these repositories have changed. It is sent after the expiration.
     let notice = super::notice::of(&repositories, Some(agent_core::cluster::JobKind::Expire));
     let archives = archives(args, repositories).await?;
     let preflight = Preflight::of_archives(archives.iter().map(|archive| &archive.opened));
@@ -109,6 +101,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     } else {
         let preflight = with_expired(preflight, &archives, &running_backups).await?;
         let mut consent = args.consent;
+        // Do not prompt if nothing expires.
         consent.yes |= !preflight.has_changes();
         preflight.pass(format, consent, "Expire these objects?", Unattended::Proceed)?;
     }
@@ -125,20 +118,42 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     }
 }
 
-/// Returns the incarnations that have a policy: the selected ones, and those that their aborted upgrades have left.
-async fn archives(args: &Args, repositories: Vec<OpenedRepository>) -> Result<Vec<Archive>, Failure> {
+/// Returns the IDs of the backups in progress, which must not expire although they are unfinished.
+async fn running_backups(globals: &Globals) -> Vec<String> {
+    schedule::running_job_ids(globals).await.unwrap_or_else(|_| {
+        eprintln!(
+            "could not ask an agent for running backups: unfinished backups with no writes for two \
+             days are treated as abandoned"
+        );
+        Vec::new()
+    })
+}
+
+/// Opens the incarnations that aborted major upgrades have left in `repositories`.
+async fn aborted_upgrades(repositories: &[OpenedRepository]) -> Vec<OpenedRepository> {
     let mut aborted = Vec::new();
-    for opened in repositories.iter().filter(|_| args.which.incarnation.is_none()) {
+    for opened in repositories {
         match opened.aborted_upgrades().await {
-            Ok(found) => aborted.extend(found.into_iter().map(|it| (it, true))),
+            Ok(found) => aborted.extend(found),
             Err(error) => eprintln!(
                 "warning: could not look for aborted upgrades: {}",
                 error.message()
             ),
         }
     }
+    aborted
+}
+
+/// Returns the incarnations that have a policy: the selected ones, and those that their aborted upgrades have left.
+async fn archives(args: &Args, repositories: Vec<OpenedRepository>) -> Result<Vec<Archive>, Failure> {
+    let aborted = match args.which.incarnation {
+        Some(_) => Vec::new(),
+        None => aborted_upgrades(&repositories).await,
+    };
+    let selected_count = repositories.len();
     let mut archives = Vec::new();
-    for (opened, is_aborted) in repositories.into_iter().map(|it| (it, false)).chain(aborted) {
+    for (index, opened) in repositories.into_iter().chain(aborted).enumerate() {
+        let is_aborted = index >= selected_count;
         match policy(args, &opened)? {
             Some(policy) => archives.push(Archive {
                 opened,
@@ -201,13 +216,14 @@ async fn with_expired(
 ) -> Result<Preflight, Failure> {
     for Archive { opened, policy, .. } in archives {
         let (repository, incarnation) = (&opened.repository, &opened.incarnation_key);
+        let is_dry_run = true;
         let planned = Box::pin(expire(
             repository,
             incarnation,
             policy,
             now_ms(),
             running_backups,
-            true,
+            is_dry_run,
         ));
         let planned = planned.await.map_err(repository_failure)?;
         repository

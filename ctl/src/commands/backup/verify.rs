@@ -70,11 +70,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         if args.repair && approve_repairs(format, args, target, &verified)? {
             repair_one(args, target, &sources, &mut verified).await?;
         }
-        if !args.consent.dry_run
-            && let Err(error) =
-                repository::record_damage(&target.repository, &target.incarnation_key, &verified).await
-        {
-            eprintln!("warning: could not record which backups are damaged: {error}");
+        if !args.consent.dry_run {
+            record_damage(target, &verified).await;
         }
         results.push(RepositoryVerification {
             repository: target.config.name.clone(),
@@ -82,19 +79,33 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         });
     }
     if !args.consent.dry_run {
+        // Tell the agents that the repositories may have changed, and whether this run counts as a passed verification.
         let succeeded = has_passed_in_full(args, &results).then_some(agent_core::cluster::JobKind::Verify);
         super::notice::send(globals, super::notice::of(&opened, succeeded)).await;
     }
+    print_results(format, &results)?;
+    reject_remaining_defects(args, &results)
+}
+
+/// Stores in the repository which backups are damaged. A failure is only a warning.
+async fn record_damage(target: &OpenedRepository, verified: &VerifyReport) {
+    if let Err(error) = repository::record_damage(&target.repository, &target.incarnation_key, verified).await
+    {
+        eprintln!("warning: could not record which backups are damaged: {error}");
+    }
+}
+
+fn print_results(format: Format, results: &[RepositoryVerification]) -> Result<(), Failure> {
     match format {
         Format::Json => output::json(&results)?,
         Format::Table => results.iter().try_for_each(print)?,
     }
-    for target in &results {
+    for target in results {
         for warning in &target.verified.warnings {
             eprintln!("warning: repository \"{}\": {warning}", target.repository);
         }
     }
-    reject_remaining_defects(args, &results)
+    Ok(())
 }
 
 /// Returns whether everything was verified, and no defect remains.
@@ -207,7 +218,8 @@ async fn sources(
         return Ok(Vec::new());
     }
     let mut sources: Vec<Repository> = opened.iter().map(|one| one.repository.clone()).collect();
-    for config in which.with_repository(None).read_each()?.0 {
+    let (all_configs, _) = which.with_repository(None).read_each()?;
+    for config in all_configs {
         if sources.iter().any(|source| source.name() == config.name) {
             continue;
         }

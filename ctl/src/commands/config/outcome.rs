@@ -1,4 +1,8 @@
-//! Reports what a stored change of the settings has achieved on each node.
+//! After `pgctl config` has stored a change of the settings, waits for the nodes and reports what it has achieved on each.
+//!
+//! A stored value can fail to take effect in several ways: it needs a restart, a server rejects it
+//! (`ineffective_settings`), or another source such as `node.toml` overrides it (`overridden_settings`). An `Effect` is the
+//! state of the change on one node, and `holder` marks the primary.
 
 use crate::commands::CommandContext;
 use crate::commands::effect::{self, Effect, Evidence};
@@ -23,6 +27,8 @@ const JOB_SCHEDULES: [&str; 5] = [
 pub(super) async fn confirm(ctx: &CommandContext, assignments: &[Assignment]) -> Result<(), Failure> {
     let changes_postgres = assignments.iter().any(|it| it.key.starts_with("postgres."));
     let changes_sync = assignments.iter().any(|it| it.key.starts_with("sync_"));
+    // Every node's agent must have the change. PostgreSQL settings must also reach its server, and `sync_` settings the
+    // primary's set of synchronous standbys.
     let cluster = effect::confirm(&ctx.session, |node| {
         let effect = match changes_postgres {
             true => applied_to_server(node),
@@ -41,16 +47,18 @@ pub(super) async fn confirm(ctx: &CommandContext, assignments: &[Assignment]) ->
         ));
     }
     let assigned: Vec<&Assignment> = assignments.iter().filter(|it| !it.unset).collect();
-    if let Some(schedule) = assigned
-        .iter()
-        .find(|it| JOB_SCHEDULES.contains(&it.key.as_str()) && !it.value.is_empty())
-    {
+    if let Some(schedule) = assigned.iter().find(|it| schedules_job(it)) {
         warn_about_archiving(ctx, &cluster, &schedule.key).await;
     }
     if changes_postgres {
         confirm_on_servers(ctx, &cluster, assignments, &assigned).await?;
     }
     Ok(())
+}
+
+/// An empty schedule turns its job off.
+fn schedules_job(assignment: &Assignment) -> bool {
+    JOB_SCHEDULES.contains(&assignment.key.as_str()) && !assignment.value.is_empty()
 }
 
 /// Checks the effect of PostgreSQL settings. `assigned` holds the `assignments` that set a value.
@@ -97,6 +105,7 @@ async fn warn_if_shadowed(ctx: &CommandContext, key: &str, servers: &[&Member]) 
     for server in servers {
         let found = super::get::effective(ctx, server, name).await.unwrap_or_default();
         let (source, node, owners) = (&found.source, &server.name, &found.overridden_for);
+        // The source is a path if another file sets the value. While a restart is pending, it is that of the old value.
         if source.starts_with('/') && !found.pending_restart {
             effect::warn(&format!("file \"{source}\" overrides \"{key}\" on {node}"));
         }

@@ -1,4 +1,7 @@
-//! `pgctl leave --node`: removes this machine from its cluster, and sets its files aside.
+//! `pgctl leave --node`: removes this machine from its cluster, and sets its files aside by renaming them.
+//!
+//! The agent ends its membership, which is its *departure*, and writes a record of the result to its state directory. A
+//! repeated command reads that record, and continues with the files.
 
 use super::{Args, print_consequences, request, wait_for};
 use crate::commands::member;
@@ -27,6 +30,12 @@ struct Record {
     data_dir: Option<PathBuf>,
 }
 
+/// The agent writes `identity.json` when it becomes a member.
+fn has_been_member(node: &LocalNode) -> bool {
+    node.current_state_dir().join("identity.json").exists()
+}
+
+/// Returns the record of the node's departure, if that is complete.
 fn finished_record(node: &LocalNode) -> Option<Record> {
     let bytes = limits::read(node.current_state_dir().join(Departure::FILE)).ok()?;
     let record: Record = serde_json::from_slice(&bytes).ok()?;
@@ -47,15 +56,16 @@ pub(super) async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             .change("rename", &files)
             .pass(globals.output, args.consent, &question, Unattended::Refuse)
     };
-    // An agent that has never become a member has not touched any data.
     let mut result = finished_record(&node).map(|it| it.status);
-    if result.is_some() || !node.current_state_dir().join("identity.json").exists() {
+    // Only the files remain if the node has already left, or if it has never been a member and so has touched no data.
+    if result.is_some() || !has_been_member(&node) {
         confirm(preflight)?;
     } else {
         let confirm_changes = |changes: Vec<String>| confirm(preflight.clone().changes("end", changes));
         result = Some(Box::pin(end_membership(globals, args, &node, confirm_changes)).await?);
     }
     let aside = set_aside(&args.config, &node)?;
+    // The generated systemd unit has moved with the state directory.
     if let Some(unit) = result.as_mut().and_then(|it| it.unit_file.as_mut()) {
         *unit = unit.replacen(&*node.state_dir.to_string_lossy(), &aside.to_string_lossy(), 1);
     }
@@ -85,8 +95,11 @@ async fn end_membership(
 ) -> Result<DepartureStatus, Failure> {
     let session = node.session(vec![node.peer.clone()], globals.timeout)?;
     match leave(&session, Mode::DryRun).await {
+        // The node has been removed already, so no server keeps running.
         Ok(plan) if plan.primary.is_empty() => confirm(vec![SERVER_ENDS.to_owned()])?,
+        // The node is the only member, and stays a primary without pgctl.
         Ok(plan) => confirm(plan.notes)?,
+        // The other members must remove the node first.
         Err(failure) if is_still_member(&failure) => {
             let cluster = session.cluster().await?;
             reject_if_primary(&cluster, &node.name)?;
@@ -150,20 +163,28 @@ fn other_peers(cluster: &Cluster, name: &str) -> Vec<String> {
 
 /// Removes the member `name`, after taking it out of the synchronous set if necessary.
 async fn remove_member(session: &Session, name: &str) -> Result<(), Failure> {
-    let is_synchronous = |result: &Result<_, _>| matches!(result, Err(Failure::Refused { id, .. }) if id == "in-synchronous-set");
+    /// The end time of a maintenance mode that lasts until it is turned off.
+    const NO_EXPIRY: u64 = 0;
     let mut result = member::remove(session, name).await;
-    if is_synchronous(&result) {
-        member::set_maintenance(session, name, true, 0).await?;
-        let started = Instant::now();
-        while is_synchronous(&result) && started.elapsed() < AGENT_TIMEOUT {
-            tokio::time::sleep(Duration::from_millis(200)).await;
-            result = member::remove(session, name).await;
-        }
-        if matches!(result, Err(Failure::Refused { .. })) {
-            member::set_maintenance(session, name, false, 0).await?;
-        }
+    if !is_refused_as_synchronous(&result) {
+        return result.map(drop);
+    }
+    // Maintenance mode makes the primary take the member out of the synchronous set.
+    member::set_maintenance(session, name, true, NO_EXPIRY).await?;
+    let started = Instant::now();
+    while is_refused_as_synchronous(&result) && started.elapsed() < AGENT_TIMEOUT {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        result = member::remove(session, name).await;
+    }
+    // The node is certain to stay a member, so return it to service.
+    if matches!(result, Err(Failure::Refused { .. })) {
+        member::set_maintenance(session, name, false, NO_EXPIRY).await?;
     }
     result.map(drop)
+}
+
+fn is_refused_as_synchronous<T>(result: &Result<T, Failure>) -> bool {
+    matches!(result, Err(Failure::Refused { id, .. }) if id == "in-synchronous-set")
 }
 
 /// Sets the files of a node that has left aside, so that it can be set up again. Returns its data directory, if that is

@@ -77,14 +77,11 @@ fn check_same_cluster(globals: &Globals, which: &RepositoryArgs, cluster: &Clust
         .is_some_and(|id| *id != cluster.system_id);
     Inapplicable("in an in-place restore, which uses the running cluster's incarnation")
         .refuse("--incarnation", is_other)?;
-    // An option that selects the agents overrides the file of PGCTL_NODE_CONFIG.
-    let is_selected = globals.cluster().is_some() || globals.is_typed("endpoint");
-    let is_from_variable = std::env::var_os("PGCTL_NODE_CONFIG").is_some() && !is_selected;
-    if !globals.is_typed("config") && !is_from_variable {
+    if !names_config_file(globals) {
         return Ok(());
     }
     let (name, system_id) = match Repositories::in_file(&which.config).own_cluster() {
-        // The restore does not need that file, and only root may read it.
+        // The restore does not need the file of PGCTL_NODE_CONFIG, and only root may read it.
         Err(_) | Ok((None, _)) if !globals.is_typed("config") => return Ok(()),
         own => own?,
     };
@@ -99,6 +96,14 @@ fn check_same_cluster(globals: &Globals, which: &RepositoryArgs, cluster: &Clust
     }
     Inapplicable("in an in-place restore").warn("--config", globals.is_typed("config"));
     Ok(())
+}
+
+/// Returns whether the user has chosen a node file: with `--config` on the command line, or with `PGCTL_NODE_CONFIG`. An
+/// option that selects the agents overrides that variable.
+fn names_config_file(globals: &Globals) -> bool {
+    let selects_agents = globals.cluster().is_some() || globals.is_typed("endpoint");
+    let is_from_variable = std::env::var_os("PGCTL_NODE_CONFIG").is_some() && !selects_agents;
+    globals.is_typed("config") || is_from_variable
 }
 
 /// Fails if the agent could use another repository than that of `--repository`.
@@ -322,10 +327,7 @@ async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Resu
                     );
                     return Err(Failure::refused("restore-ended", message));
                 }
-                if !matches!(
-                    RestorePhase::from_name(&status.phase),
-                    Some(RestorePhase::Stopping | RestorePhase::Restoring)
-                ) {
+                if !is_moving_to_target(&status) {
                     return show(globals.output, &status);
                 }
                 let restore = procedure::newest(session, Kind::Restore).await;
@@ -340,6 +342,13 @@ async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Resu
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+fn is_moving_to_target(status: &RestoreClusterReply) -> bool {
+    matches!(
+        RestorePhase::from_name(&status.phase),
+        Some(RestorePhase::Stopping | RestorePhase::Restoring)
+    )
 }
 
 /// Waits until the cluster accepts writes again.

@@ -1,4 +1,8 @@
-//! Keeps the server in a restored directory from acting as production, until the user removes one file.
+//! Keeps the server in a restored directory (a *copy*) from acting as production, until the user removes one file.
+//!
+//! That file is `pgctl.copy.conf` ([`COPY_FILE`]). Each `CopySetting` in it turns off an `Activity`, such as subscriptions
+//! or scheduled jobs. The *publisher block* also keeps the copy from connecting to a publisher, where `DROP SUBSCRIPTION`
+//! would drop the slot that production uses.
 
 use super::account::Account;
 use super::launch::shell_word;
@@ -43,21 +47,23 @@ pub(super) fn end_command() -> String {
 pub(super) fn isolate(data_dir: &Path) -> io::Result<Vec<CopySetting>> {
     let settings = settings_for_users(&original_settings(data_dir)).into_iter();
     let (archiving, in_file): (Vec<_>, Vec<_>) = settings.partition(|it| it.activity == Activity::Archiving);
-    let line = |name: &str, value: &str| format!("{name} = {}\n", pg_quote::setting(value));
+
     let text = String::from_iter(in_file.iter().map(|it| line(it.name, &it.value)));
     let at_promotion = line("recovery_end_command", &end_command());
     os_account::write(data_dir.join(COPY_FILE), format!("{HEADING}{text}{at_promotion}"))?;
 
-    // A value from ALTER SYSTEM would override the file, so it moves to a line before it.
-    let is_in_file = |name: &str| in_file.iter().any(|it| it.name == name);
+    include_copy_file(data_dir, &in_file)?;
+    Ok(archiving)
+}
+
+/// Includes [`COPY_FILE`], which has `settings`, at the end of `postgresql.conf`. A value from `ALTER SYSTEM` would override
+/// the file, so it moves to a line before the inclusion.
+fn include_copy_file(data_dir: &Path, settings: &[CopySetting]) -> io::Result<()> {
+    let is_in_file = |name: &str| settings.iter().any(|it| it.name == name);
     let auto_conf = data_dir.join(AUTO_CONF);
-    let moved: Vec<SettingLine> = pg_conf_files::setting_lines(&auto_conf);
-    let moved = String::from_iter(
-        moved
-            .iter()
-            .filter(|it| is_in_file(&it.name))
-            .map(|it| line(&it.name, &it.value)),
-    );
+    let altered: Vec<SettingLine> = pg_conf_files::setting_lines(&auto_conf);
+    let overriding = altered.iter().filter(|it| is_in_file(&it.name));
+    let moved = String::from_iter(overriding.map(|it| line(&it.name, &it.value)));
     append(
         &data_dir.join("postgresql.conf"),
         &format!("\n{moved}include_if_exists '{COPY_FILE}'\n"),
@@ -65,7 +71,11 @@ pub(super) fn isolate(data_dir: &Path) -> io::Result<Vec<CopySetting>> {
     if !moved.is_empty() {
         comment_out(&auto_conf, |(name, _)| is_in_file(name))?;
     }
-    Ok(archiving)
+    Ok(())
+}
+
+fn line(name: &str, value: &str) -> String {
+    format!("{name} = {}\n", pg_quote::setting(value))
 }
 
 /// Lets clients into a copy of a cluster that rejected them at the time of the backup, during a major upgrade.
@@ -91,7 +101,10 @@ pub(super) fn comment_out(file: &Path, is_selected: impl Fn(&(String, String)) -
     let mut edited = Vec::new();
     for line in os_account::read(file)?.split_inclusive(|byte| *byte == b'\n') {
         let matches = parse_setting(&String::from_utf8_lossy(line)).is_some_and(|it| is_selected(&it));
-        edited.extend(matches.then_some(&b'#').into_iter().chain(line));
+        if matches {
+            edited.push(b'#');
+        }
+        edited.extend_from_slice(line);
     }
     os_account::write(file, edited)
 }

@@ -21,6 +21,7 @@ const RECORD_FILE: &str = "recovered.json";
 pub(super) struct Wanted {
     /// A temporary server does not flush its files, so they are valid only until the machine restarts.
     boot: Option<String>,
+    /// The archive: a cluster name and system identifier.
     incarnation: String,
     timeline: TimelineId,
     /// Everything else that determines the recovered rows.
@@ -32,6 +33,8 @@ pub(super) struct Wanted {
 impl Wanted {
     pub(super) fn new(incarnation: &IncarnationKey, target: &Target, planned: &PreparedPlan) -> Wanted {
         let plan = &planned.plan;
+        // Some targets mean different points as the archive grows, so add what the plan has resolved them to. `reach` is
+        // the last segment to replay, and `target_at` is the position of the target.
         let depends_on = match target.point {
             RecoveryTarget::Latest => plan.reach.clone(),
             RecoveryTarget::Immediate | RecoveryTarget::Name(_) => {
@@ -61,11 +64,13 @@ pub(super) struct Record {
 }
 
 impl Record {
+    /// Returns whether the copy has the wanted rows: it has the same target, or ends exactly where recovery is to stop.
     pub(super) fn satisfies(&self, wanted: &Wanted) -> bool {
         let own = &self.wanted;
         let is_same_history = (&own.incarnation, own.timeline) == (&wanted.incarnation, wanted.timeline);
-        let is_valid = own.boot.is_some() && own.boot == wanted.boot;
-        is_valid && is_same_history && (own.target == wanted.target || wanted.before == Some(self.end))
+        let is_same_boot = own.boot.is_some() && own.boot == wanted.boot;
+        let is_at_target = own.target == wanted.target || wanted.before == Some(self.end);
+        is_same_boot && is_same_history && is_at_target
     }
 }
 
@@ -101,25 +106,28 @@ pub(super) fn new_path(parent: &Path) -> PathBuf {
 
 /// Locks the unused copies of the wanted incarnation in `parent`.
 pub(super) fn find(parent: &Path, wanted: &Wanted) -> Vec<(LockedDir, Record)> {
-    let kept = |entry: std::fs::DirEntry| {
-        // In a shared directory, another user could have made the entry.
-        let is_private =
-            |it: std::fs::Metadata| it.is_dir() && it.uid() == os_account::uid() && it.mode() & 0o077 == 0;
-        if !entry.file_name().to_string_lossy().starts_with(PREFIX) || !entry.metadata().is_ok_and(is_private)
-        {
-            return None;
-        }
-        let dir = LockedDir::lock(&entry.path()).ok()?;
-        let record: Record =
-            serde_json::from_slice(&os_account::read(dir.path.join(RECORD_FILE)).ok()?).ok()?;
-        let is_usable =
-            record.wanted.incarnation == wanted.incarnation && !pg_temp_server::is_running(&dir.path);
-        is_usable.then_some((dir, record))
+    let Ok(entries) = std::fs::read_dir(parent) else {
+        return Vec::new();
     };
-    std::fs::read_dir(parent)
-        .into_iter()
+    entries
         .flatten()
-        .flatten()
-        .filter_map(kept)
+        .filter(is_own_copy)
+        .filter_map(|entry| lock_if_usable(&entry.path(), wanted))
         .collect()
+}
+
+/// In a shared directory, another user could have made the entry, so it must also be private.
+fn is_own_copy(entry: &std::fs::DirEntry) -> bool {
+    let is_private =
+        |it: std::fs::Metadata| it.is_dir() && it.uid() == os_account::uid() && it.mode() & 0o077 == 0;
+    entry.file_name().to_string_lossy().starts_with(PREFIX) && entry.metadata().is_ok_and(is_private)
+}
+
+/// Returns `None` if the copy is in use, has not finished its recovery, or is of another incarnation.
+fn lock_if_usable(path: &Path, wanted: &Wanted) -> Option<(LockedDir, Record)> {
+    let dir = LockedDir::lock(path).ok()?;
+    let json = os_account::read(dir.path.join(RECORD_FILE)).ok()?;
+    let record: Record = serde_json::from_slice(&json).ok()?;
+    let is_usable = record.wanted.incarnation == wanted.incarnation && !pg_temp_server::is_running(&dir.path);
+    is_usable.then_some((dir, record))
 }

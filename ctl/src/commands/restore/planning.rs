@@ -1,4 +1,8 @@
-//! Plans a restore from the contents of the repository.
+//! Plans a restore: chooses the repository, the backup, the timeline and the WAL that reach the recovery target.
+//!
+//! `plan_restore` has the running cluster archive its current WAL if the target needs that, plans in each repository,
+//! and takes the best plan. An *incarnation* is the archive of one cluster name and system identifier. A backup is
+//! *unreliable* if it is known that it may restore wrong rows.
 
 use super::current_wal::{self, CurrentWal};
 use super::incarnation::{self, Sources};
@@ -149,21 +153,20 @@ pub(super) async fn plan_restore(
         Some(globals) => current_wal::archive_for(globals, &opened.incarnation_key, &target.point).await,
         None => CurrentWal::Unknown,
     };
-    // A plan would not show that these need it: the archive always has an end, and may have an older restore point of
-    // the same name.
-    let current = match target.point {
-        RecoveryTarget::Latest | RecoveryTarget::Name(_) | RecoveryTarget::Xid(_) => {
-            Some(archive_current_wal().await)
+    let (planned, current) = if needs_archiving_first(&target.point) {
+        let current = archive_current_wal().await;
+        (plan_from_best(target, sources).await, Some(current))
+    } else {
+        let mut planned = plan_from_best(target, sources).await;
+        // The target may be in the current WAL, so plan again once the primary has been asked to archive that.
+        if planned.as_ref().is_err_and(|it| it.may_be_recent) {
+            let has_responded = !matches!(archive_current_wal().await, CurrentWal::Unknown);
+            if has_responded {
+                planned = plan_from_best(target, sources).await;
+            }
         }
-        RecoveryTarget::Immediate | RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_) => None,
+        (planned, None)
     };
-    let mut planned = plan_from_best(target, sources).await;
-    if current.is_none() && planned.as_ref().is_err_and(|it| it.may_be_recent) {
-        let has_responded = !matches!(archive_current_wal().await, CurrentWal::Unknown);
-        if has_responded {
-            planned = plan_from_best(target, sources).await;
-        }
-    }
     match planned {
         Ok(mut planned) => {
             if let Some(current) = &current {
@@ -172,6 +175,15 @@ pub(super) async fn plan_restore(
             Ok(planned)
         }
         Err(no_plan) => Err(with_alternatives(no_plan.failure, opened).await),
+    }
+}
+
+/// Returns whether planning could succeed with a wrong result unless the current WAL is archived: the archive always has
+/// an end, and may have an older restore point of the same name.
+fn needs_archiving_first(point: &RecoveryTarget) -> bool {
+    match point {
+        RecoveryTarget::Latest | RecoveryTarget::Name(_) | RecoveryTarget::Xid(_) => true,
+        RecoveryTarget::Immediate | RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_) => false,
     }
 }
 
@@ -207,14 +219,16 @@ async fn plan_from_best(target: &Target, sources: &Sources) -> Result<PreparedPl
             Err(no_plan) => failures.push((&opened.config.name, no_plan)),
         }
     }
-    // Among equals, this is the first.
+    // `max_by_key` returns the last of equal plans, so reverse them to prefer the first repository.
     let best = plans
         .into_iter()
         .rev()
         .max_by_key(|it| it.plan.recency(&it.wal_inventory));
     let Some(mut best) = best else {
+        // Prefer a failure that archiving the current WAL could fix, because the caller then tries that.
         let recent = failures.iter().position(|(_, it)| it.may_be_recent);
-        return Err(failures.remove(recent.unwrap_or(0)).1);
+        let (_, no_plan) = failures.remove(recent.unwrap_or(0));
+        return Err(no_plan);
     };
     for (name, no_plan) in failures {
         incarnation::warn_unused(name, &no_plan.failure.message());
@@ -377,15 +391,16 @@ fn backup_warnings(
     chains: &Chains<'_>,
 ) -> Vec<String> {
     let mut warnings = Vec::from_iter(chains.unreliable(&backup.id).map(|it| it.to_string()));
+    // Explain why a newer backup was passed over, unless the user has chosen this one.
     let newer = backups
         .iter()
         .filter(|it| it.ended_ms > backup.ended_ms && target.backup.is_none());
     if let Some(verdict) = newer.rev().find_map(|it| chains.unreliable(&it.id)) {
         warnings.push(format!("using the older backup \"{}\"; {verdict}", backup.id));
     }
-    if let Some(behind) = backup
-        .behind_bytes
-        .filter(|it| *it > 0 && plan.target == repository::RecoveryTarget::Immediate)
+    // A recovery that stops at the end of a standby's backup does not make up for that standby's lag.
+    if plan.target == RecoveryTarget::Immediate
+        && let Some(behind) = backup.behind_bytes.filter(|it| *it > 0)
     {
         let behind = bytes(behind);
         warnings.push(format!(

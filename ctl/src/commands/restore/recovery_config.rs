@@ -1,5 +1,8 @@
 //! Writes the recovery settings of a data directory that `pgctl restore` has restored. If root performed the restore,
 //! it also gives the server's operating system account access to the WAL.
+//!
+//! To *isolate* a restored server is to turn off its subscriptions, jobs and archiving, so that it cannot act as
+//! production. *Limits* are parameters such as `max_connections`, which must be high enough for the WAL to be replayed.
 
 use super::account::Account;
 use super::request::ServerOptions;
@@ -33,6 +36,21 @@ pub(super) enum Purpose<'a> {
     Node { socket_dir: &'a Path },
 }
 
+impl Purpose<'_> {
+    /// Returns the value of `recovery_target_action`.
+    fn target_action(self) -> &'static str {
+        let action = match self {
+            Purpose::Standalone(server, _) => server.action,
+            Purpose::Temporary { .. } | Purpose::Node { .. } => Action::Promote,
+        };
+        match action {
+            Action::Pause => "pause",
+            Action::Promote => "promote",
+            Action::Shutdown => "shutdown",
+        }
+    }
+}
+
 /// Writes the recovery settings. `config` is the file that lists the repository. It is `None` if root restores for
 /// another account. In that case, call `hand_over` afterward.
 pub(super) fn configure(
@@ -43,10 +61,8 @@ pub(super) fn configure(
     let executable = std::env::current_exe()?;
     let config = config.map(Path::canonicalize).transpose()?;
     let mut settings = vec![("cluster_name", "restored".to_owned())];
-    let mut action = Action::Promote;
     match purpose {
         Purpose::Standalone(server, needs) => {
-            action = server.action;
             settings.extend(standalone_settings(setup.data, server)?);
             settings.extend(raise_limits(setup.data, &required_limits(setup.data, needs)?)?);
         }
@@ -58,15 +74,11 @@ pub(super) fn configure(
         Purpose::Node { socket_dir } => settings.extend(address(pg_temp_server::PORT, socket_dir)),
     }
     if setup.plan.target != RecoveryTarget::Latest {
-        let action = match action {
-            Action::Pause => "pause",
-            Action::Promote => "promote",
-            Action::Shutdown => "shutdown",
-        };
-        settings.push(("recovery_target_action", action.to_owned()));
+        settings.push(("recovery_target_action", purpose.target_action().to_owned()));
     }
     let unreadable_ssl_file = setup.configure(&executable, config.as_deref(), settings)?;
-    if let Some(file) = unreadable_ssl_file.filter(|_| !matches!(purpose, Purpose::Node { .. })) {
+    let gets_agents_certificate = matches!(purpose, Purpose::Node { .. });
+    if !gets_agents_certificate && let Some(file) = unreadable_ssl_file {
         eprintln!("disabling SSL in the restored server: could not read file \"{file}\"");
     }
     Ok(())
@@ -88,7 +100,8 @@ fn standalone_settings(
     let original = isolation::original_settings(data_dir);
     isolation::admit_clients(data_dir, &original)?;
     let mut settings = Vec::from(address(launch::port(server), &server.socket_dir));
-    for setting in isolation::isolate(data_dir)? {
+    let archiving_off = isolation::isolate(data_dir)?;
+    for setting in archiving_off {
         match setting.name {
             // These lines would stay if a cluster adopted the directory, and override its settings.
             name @ ("archive_cleanup_command" | "recovery_end_command") if !original.contains_key(name) => {}
@@ -124,8 +137,10 @@ fn raise_limits(
     limits: &BTreeMap<&'static str, u32>,
 ) -> std::io::Result<Vec<(&'static str, String)>> {
     let original = isolation::original_settings(data_dir);
+    // A parameter that is not set, or is not a number, also counts as too low.
     let is_too_low = |name: &str, needed: u32| {
-        original.get(name).and_then(|it| pg_formats::parse_integer(it)) < Some(needed)
+        let current = original.get(name).and_then(|it| pg_formats::parse_integer(it));
+        current.is_none_or(|current: u32| current < needed)
     };
     let raised = limits.iter().filter(|(name, needed)| is_too_low(name, **needed));
     let mut settings = Vec::from_iter(raised.map(|(name, needed)| (*name, needed.to_string())));

@@ -1,6 +1,8 @@
 //! A temporary server, restored from a backup so that `pgctl restore --scratch` can extract data from it.
 //!
-//! The server listens only on a Unix socket in a private directory, which also holds its data and tablespaces.
+//! The server listens only on a Unix socket in a private directory, which also holds its data and tablespaces. If the
+//! extraction fails, that directory remains as a *kept copy*. A later run reuses it if it has reached the `Wanted` state,
+//! and otherwise deletes it.
 
 use super::account::{Account, ChosenBy};
 use super::files::FileRestore;
@@ -89,6 +91,7 @@ pub(super) struct PlannedServer<'a> {
     /// The directory of a new copy, and of its tablespaces.
     dir: PathBuf,
     mappings: Vec<TablespaceMapping>,
+    /// A kept copy that has reached the target, with the record of its recovery.
     reusable: Option<(LockedDir, Record)>,
     /// The kept copies with other targets.
     obsolete: Vec<LockedDir>,
@@ -144,12 +147,32 @@ impl<'a> PlannedServer<'a> {
             .changes("delete", self.obsolete.iter().map(copy))
     }
 
-    /// Starts a server that has reached the target.
+    async fn restore_files(&self, data_dir: &Path) -> Result<(), Failure> {
+        let environment = self.environment;
+        if let Some(account) = &environment.account {
+            // This fails with a clear error if the account cannot enter a parent directory.
+            account.provide_dir(&self.dir, ChosenBy::User)?;
+        }
+        let restore = FileRestore {
+            config: &environment.config,
+            planned: &self.planned,
+            mappings: &self.mappings,
+            account: environment.account.as_ref(),
+            purpose: Purpose::Temporary {
+                socket_dir: &self.dir,
+            },
+            delta: false,
+        };
+        restore.run(data_dir).await.map(drop)
+    }
+
+    /// Deletes the obsolete copies, and starts a server that has reached the target: the reusable copy, or else a new one.
     pub(super) async fn start(mut self) -> Result<RestoredServer<'a>, Failure> {
         let environment = self.environment;
         for dir in self.obsolete.drain(..) {
             pg_temp_server::stop_and_remove(&dir.path).map_err(failure)?;
         }
+        // Without a target, the next run ends at a later point if the primary can be asked to archive its WAL.
         let target_moves = self.planned.plan.target == RecoveryTarget::Latest && self.planned.lacks.is_none();
         if let Some((dir, record)) = self.reusable {
             let mut server = TempServer::in_dir(&dir.path);
@@ -172,21 +195,7 @@ impl<'a> PlannedServer<'a> {
                 self.dir.display()
             ))
         })?;
-        if let Some(account) = &environment.account {
-            // This fails with a clear error if the account cannot enter a parent directory.
-            account.provide_dir(&self.dir, ChosenBy::User)?;
-        }
-        let restore = FileRestore {
-            config: &environment.config,
-            planned: &self.planned,
-            mappings: &self.mappings,
-            account: environment.account.as_ref(),
-            purpose: Purpose::Temporary {
-                socket_dir: &self.dir,
-            },
-            delta: false,
-        };
-        restore.run(server.data_dir()).await?;
+        self.restore_files(server.data_dir()).await?;
         eprintln!("waiting for the temporary server to finish recovery");
         start(&mut server, environment).await?;
         let end = replayed_end(&server, environment).await?;

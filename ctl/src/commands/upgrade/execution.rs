@@ -1,4 +1,8 @@
-//! Sends a request to a running upgrade, and polls the upgrade's phase until it shows success or failure.
+//! Sends a request, such as a cutover, to a running major upgrade, and polls the upgrade's phase until it shows success or
+//! failure.
+//!
+//! In an `UpgradeState`, `order` is the pending request, and `note` explains a wait or why the last request failed.
+//! `replace` is set for `--replace`: at the finish, the agents then move to the new cluster, which has no upgrade.
 
 use super::{Client, POLL_INTERVAL, call_upgrade};
 use crate::failure::Failure;
@@ -66,8 +70,8 @@ pub(super) async fn execute(
             notices.print_new_note(&upgrade);
         }
         if goal.is_reached(&upgrade) {
-            // After a finish with `--replace`, the agents are moving to the new cluster, and cannot all report it.
-            if !(upgrade.replace && UpgradePhase::from_name(&upgrade.phase) == Some(UpgradePhase::Finished)) {
+            // Agents that are moving cannot all report the result.
+            if !are_agents_moving(&upgrade) {
                 session.wait_until_visible().await;
             }
             return Ok(upgrade);
@@ -76,6 +80,20 @@ pub(super) async fn execute(
         tokio::time::sleep(POLL_INTERVAL).await;
         status = status_with_retries(session).await?;
     }
+    result_without_upgrade(session, &request, goal, last_state).await
+}
+
+fn are_agents_moving(upgrade: &UpgradeState) -> bool {
+    upgrade.replace && UpgradePhase::from_name(&upgrade.phase) == Some(UpgradePhase::Finished)
+}
+
+/// Returns the result of `request` once an agent reports no upgrade. `last_state` is the last one that was reported.
+async fn result_without_upgrade(
+    session: &Session,
+    request: &DirectRequest,
+    goal: Goal,
+    last_state: Option<UpgradeState>,
+) -> Result<UpgradeState, Failure> {
     // During a finish with `--replace`, only an agent that has already moved to the new cluster reports no upgrade.
     if let Some(finishing) =
         last_state.filter(|it| it.replace && request.order == UpgradeRequest::Finish.name())

@@ -1,6 +1,7 @@
 //! `pgctl upgrade plan`: has an agent check and rehearse the upgrade, chooses the method, and prints the next command.
 //!
-//! In a check, the released field `found` lists the findings, and `next` is the hint.
+//! A *rehearsal* loads the configuration and the schema into a temporary server of the new version. In a check, the
+//! released field `found` lists the findings, and `next` is the hint.
 
 use super::reports::version_name;
 use super::{Client, PLAN_TIMEOUT, TargetArgs, call_upgrade};
@@ -50,6 +51,13 @@ impl<'a> Method<'a> {
     }
 }
 
+/// How thoroughly the agent checks a method.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Depth {
+    ReadOnly,
+    Rehearsal,
+}
+
 /// The result of checking one method.
 #[derive(Serialize)]
 struct Plan {
@@ -78,9 +86,15 @@ impl Plan {
 }
 
 pub(super) async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
-    let plan = match choose(globals, &args.target, !args.no_rehearse).await {
-        Err(Failure::Refused { id, .. }) if id == "not-allowed" && !args.rehearse && !args.no_rehearse => {
-            let mut plan = choose(globals, &args.target, false).await?;
+    let depth = if args.no_rehearse {
+        Depth::ReadOnly
+    } else {
+        Depth::Rehearsal
+    };
+    let is_default_depth = !args.rehearse && !args.no_rehearse;
+    let plan = match choose(globals, &args.target, depth).await {
+        Err(Failure::Refused { id, .. }) if id == "not-allowed" && is_default_depth => {
+            let mut plan = choose(globals, &args.target, Depth::ReadOnly).await?;
             plan.notes
                 .push("The upgrade was not rehearsed, because that requires role admin.".to_owned());
             plan
@@ -93,42 +107,31 @@ pub(super) async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 /// Runs the checks for `pgctl upgrade start`, and prints them only if one blocks it.
 pub(super) async fn require_unblocked(globals: &Globals, target: &TargetArgs) -> Result<(), Failure> {
     let method = Method::specified_in(target).unwrap_or(Method::CopyRows);
-    match check(globals, target, method, false).await? {
+    match check(globals, target, method, Depth::ReadOnly).await? {
         plan if plan.is_blocked() => report(globals.output, target.to, &plan),
         _ => Ok(()),
     }
 }
 
 /// Plans the specified method, or else the best one. Files are preferred, because they preserve the data of extensions.
-/// Downtime is only ever offered.
-async fn choose(globals: &Globals, target: &TargetArgs, rehearse: bool) -> Result<Plan, Failure> {
+/// A method with downtime is only suggested, never chosen.
+async fn choose(globals: &Globals, target: &TargetArgs, depth: Depth) -> Result<Plan, Failure> {
     if let Some(method) = Method::specified_in(target) {
-        return check(globals, target, method, rehearse).await;
+        return check(globals, target, method, depth).await;
     }
-    let mut plan = check(globals, target, Method::CopyFiles, rehearse).await?;
+    let mut plan = check(globals, target, Method::CopyFiles, depth).await?;
     if plan.is_blocked() {
-        let mut rows = check(globals, target, Method::CopyRows, rehearse).await?;
+        let mut rows = check(globals, target, Method::CopyRows, depth).await?;
         if rows.blockers().count() < plan.blockers().count() {
-            let obstacles = plan
-                .blockers()
-                .filter(|check| rows.blockers().all(|it| it.id != check.id));
-            rows.notes = obstacles
-                .map(|it| format!("--copy-files requires that {}: {}", it.title, it.found.join("; ")))
-                .collect();
+            rows.notes = reasons_against_files(&plan, &rows);
             plan = rows;
         }
     }
     if plan.is_blocked() {
-        let offline = check(
-            globals,
-            target,
-            Method::PgUpgrade {
-                transfer_mode: "link",
-            },
-            rehearse,
-        )
-        .await?;
-        if !offline.is_blocked() {
+        let with_downtime = Method::PgUpgrade {
+            transfer_mode: "link",
+        };
+        if !check(globals, target, with_downtime, depth).await?.is_blocked() {
             plan.notes
                 .push("Nothing blocks an upgrade with downtime. To plan that, add --pg-upgrade.".to_owned());
         }
@@ -136,12 +139,24 @@ async fn choose(globals: &Globals, target: &TargetArgs, rehearse: bool) -> Resul
     Ok(plan)
 }
 
+/// Describes the checks that block the plan for `files`, but not the one for `rows`.
+fn reasons_against_files(files: &Plan, rows: &Plan) -> Vec<String> {
+    let only_files = files
+        .blockers()
+        .filter(|check| rows.blockers().all(|it| it.id != check.id));
+    only_files
+        .map(|it| format!("--copy-files requires that {}: {}", it.title, it.found.join("; ")))
+        .collect()
+}
+
+/// Has an agent check one method.
 async fn check(
     globals: &Globals,
     target: &TargetArgs,
     method: Method<'_>,
-    rehearse: bool,
+    depth: Depth,
 ) -> Result<Plan, Failure> {
+    let rehearse = depth == Depth::Rehearsal;
     let request = PlanRequest {
         to: target.to,
         bin_dir: target.bin_dir.clone(),
