@@ -200,6 +200,7 @@ impl Load<'_> {
     fn check_database_is_meant(&self, server: &Server, naming: Naming) -> Result<(), Failure> {
         let is_named = match naming.database {
             Origin::Connection => true,
+            // A variable may be left over from other work, so it is not enough to replace data.
             Origin::Environment => !self.clean,
             Origin::Default => false,
         };
@@ -347,6 +348,7 @@ impl Naming {
         };
         let is_from_variable = variable("PGDATABASE").as_ref() == Some(&server.database);
         let is_from_own_service = || has("service") && given.as_ref().is_some_and(service_names_database);
+        // libpq does not say where the name came from, so this infers it from the database that was reached.
         let database = if has("dbname") || is_from_own_service() {
             Origin::Connection
         } else if is_from_variable {

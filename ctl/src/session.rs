@@ -3,8 +3,8 @@
 //! Every request that changes state carries a unique ID. If its response is lost, it can be resent to another agent
 //! without being executed twice.
 //!
-//! An agent that has not caught up with a Raft leader marks its responses as *stale*. Such a response is used only if no
-//! other agent has a current one.
+//! An agent that has not caught up with a Raft leader marks its responses as *stale*. Such a response is used only if
+//! no other agent has a current one.
 
 use crate::failure::{FailedAttempt, Failure};
 use crate::request_error::RequestError;

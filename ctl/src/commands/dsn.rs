@@ -169,22 +169,28 @@ async fn servers(ctx: &CommandContext, options: &DsnOptions) -> Result<Vec<(Stri
             hint: "Check the members with \"pgctl list\".".to_owned(),
         });
     }
-    // libpq tries no further host after one that rejects the login.
-    for member in cluster
+    if !options.is_primary() {
+        warn_about_login_rules(&cluster);
+    }
+    if let Some(file) = &options.tls {
+        ca_file::write(ctx, &cluster, file).await?;
+    }
+    Ok(hosts)
+}
+
+/// Warns about the standbys that may reject a login that the primary accepts, because libpq then tries no further host.
+fn warn_about_login_rules(cluster: &Cluster) {
+    let data_nodes = cluster
         .members
         .iter()
-        .filter(|it| !options.is_primary() && it.kind() == Some(MemberKind::Data) && is_never_promoted(it))
-    {
+        .filter(|it| it.kind() == Some(MemberKind::Data));
+    for member in data_nodes.filter(|it| is_never_promoted(it)) {
         eprintln!(
             "warning: the login rules of node \"{}\" are not compared with the primary's, because it is never promoted \
              automatically; a client that it rejects tries no other host",
             member.name
         );
     }
-    if let Some(file) = &options.tls {
-        ca_file::write(ctx, &cluster, file).await?;
-    }
-    Ok(hosts)
 }
 
 /// Returns the host and port of every data node. The primary comes first, so that clients that need it find it on the
@@ -242,7 +248,8 @@ fn parse_tcp_timeout(text: &str) -> Result<u64, ValueError> {
     i32::try_from(timeout_ms).map_or(Err(ValueError::TooLarge), |_| Ok(timeout_ms))
 }
 
-/// No successor serves before the voters' promises have expired, so a client gains nothing from leaving earlier.
+/// `promise_ms` is how long the other nodes wait after the primary's last lease renewal before they may replace it. No
+/// successor serves before that, so a client gains nothing from leaving earlier.
 fn default_tcp_timeout(promise_ms: u64) -> u64 {
     promise_ms.max(TCP_TIMEOUT_MS)
 }

@@ -43,16 +43,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         Preflight::of_agents(&ctx.session)
     );
     let risk = risk?;
-    let lost = (!risk.acknowledged_is_safe).then(|| format!("the commits that node {} lacks", risk.to));
-    let preflight = preflight
-        .change("promote", format!("node {}", risk.to))
-        .changes("discard", lost)
-        .changes(
-            "drop",
-            risk.lost_slots
-                .iter()
-                .map(|name| format!("logical replication slot {name}")),
-        );
+    let preflight = with_changes(preflight, &risk);
     if args.consent.dry_run {
         preflight.print();
         return match ctx.format {
@@ -64,15 +55,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         eprintln!("{}", limits::one_line(&line));
     }
     if !risk.acknowledged_is_safe && !args.accept_data_loss {
-        return Err(Failure::Refused {
-            id: "data-loss-not-accepted".to_owned(),
-            message: format!(
-                "cannot promote node \"{}\": it may lack acknowledged commits",
-                risk.to
-            ),
-            hint: "Bring back the nodes listed by \"pgctl explain\", or repeat the command with --accept-data-loss."
-                .to_owned(),
-        });
+        return Err(data_loss_not_accepted(&risk.to));
     }
     // Warn about the contents of unlogged tables, which are not replicated.
     output::warn_unlogged("the failover");
@@ -92,6 +75,29 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         )
         .await?;
     finish(ctx, &outcome)
+}
+
+/// Adds the promotion and its losses to the changes that the user confirms.
+fn with_changes(preflight: Preflight, risk: &FailoverRisk) -> Preflight {
+    let commits = (!risk.acknowledged_is_safe).then(|| format!("the commits that node {} lacks", risk.to));
+    let slots = risk
+        .lost_slots
+        .iter()
+        .map(|name| format!("logical replication slot {name}"));
+    preflight
+        .change("promote", format!("node {}", risk.to))
+        .changes("discard", commits)
+        .changes("drop", slots)
+}
+
+fn data_loss_not_accepted(target: &str) -> Failure {
+    Failure::Refused {
+        id: "data-loss-not-accepted".to_owned(),
+        message: format!("cannot promote node \"{target}\": it may lack acknowledged commits"),
+        hint:
+            "Bring back the nodes listed by \"pgctl explain\", or repeat the command with --accept-data-loss."
+                .to_owned(),
+    }
 }
 
 /// Describes the WAL positions of the target and the primary, and how much data the failover may lose.

@@ -1,7 +1,7 @@
 //! `pgctl recover`: continues with the surviving nodes after the permanent loss of a majority.
 //!
-//! The command asks an agent for a plan, has the user confirm it, and sends it to the plan's *source*: the survivor with
-//! the most WAL. The survivors then restart as a new cluster with a new ID, and the command waits for its primary.
+//! The command asks an agent for a plan, has the user confirm it, and sends it to the plan's *source*: the survivor
+//! with the most WAL. The survivors then restart as a new cluster with a new ID, and the command waits for its primary.
 
 use super::CommandContext;
 use super::effect::{is_reporting, warn};

@@ -13,7 +13,7 @@ use crate::preflight::{Consent, Preflight, Unattended};
 use crate::session::{Client, Intent, Session, is_unknown_method};
 use agent_core::cluster::{EventKind, PROCEDURE_LEVEL};
 use agent_core::view::MemberState;
-use proto::control::{CheckReinitRequest, CopyAnewRequest, Member, ReinitPlan};
+use proto::control::{CheckReinitRequest, Cluster, CopyAnewRequest, Member, ReinitPlan};
 use proto::procedure::{GetRequest, State};
 use std::time::{Duration, Instant};
 use tonic::Response;
@@ -63,18 +63,8 @@ async fn reinitialize(ctx: &CommandContext, args: &Args) -> Result<(), Failure> 
         .ok_or_else(|| reinit_failed(name, "it is not a data node"))?;
     reject_if_fenced(member)?;
     let plan = check(ctx, member, args).await?;
-    let action = match args.delete_old_data {
-        true => "permanently delete its old data directory",
-        false => "move its old data directory aside",
-    };
-    super::slot_warnings::before_discarding(&cluster, name);
-    let preflight = describe(
-        Preflight::of_cluster(&cluster).node(member),
-        plan,
-        args.delete_old_data,
-    );
-    let question = format!("Reinitialize {name} and {action}?");
-    preflight.pass(ctx.format, args.consent, &question, Unattended::Refuse)?;
+    confirm_reinit(ctx, args, &cluster, member, plan)?;
+    // Without a procedure, the events from this one on show the progress.
     let next_event = events(ctx, 0).await?.back().map_or(0, |event| event.number + 1);
     let request = CopyAnewRequest {
         request: Session::request_id(),
@@ -104,6 +94,29 @@ async fn reinitialize(ctx: &CommandContext, args: &Args) -> Result<(), Failure> 
         ctx.format,
         format!("{name}: reinitialized and streaming after {seconds:.1} s"),
     )
+}
+
+/// Shows what happens to the data of `member`, and asks for confirmation.
+fn confirm_reinit(
+    ctx: &CommandContext,
+    args: &Args,
+    cluster: &Cluster,
+    member: &Member,
+    plan: Option<ReinitPlan>,
+) -> Result<(), Failure> {
+    let name = &args.node;
+    let action = match args.delete_old_data {
+        true => "permanently delete its old data directory",
+        false => "move its old data directory aside",
+    };
+    super::slot_warnings::before_discarding(cluster, name);
+    let preflight = describe(
+        Preflight::of_cluster(cluster).node(member),
+        plan,
+        args.delete_old_data,
+    );
+    let question = format!("Reinitialize {name} and {action}?");
+    preflight.pass(ctx.format, args.consent, &question, Unattended::Refuse)
 }
 
 fn reject_if_fenced(member: &Member) -> Result<(), Failure> {

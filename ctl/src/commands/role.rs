@@ -81,7 +81,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         ));
     }
     let server = Server::select(globals, connection_string).await?;
-    let statements = apply_rules(&server, &spec, false).await?;
+    let statements = apply_rules(&server, &spec, Ending::Rollback).await?;
     if format == Format::Table {
         for statement in &statements {
             output::line(format!("{statement};"))?;
@@ -90,7 +90,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let should_apply = !dry_run && !statements.is_empty();
     if should_apply {
         confirm(&format!("Execute these {} statements?", statements.len()), *yes)?;
-        apply_rules(&server, &spec, true).await?;
+        apply_rules(&server, &spec, Ending::Commit).await?;
     }
     match format {
         Format::Json => output::json(&Report {
@@ -108,22 +108,40 @@ fn read(file: &Path) -> Result<String, Failure> {
         .map_err(|error| Failure::local(format!("could not read file \"{}\": {error}", file.display())))
 }
 
+/// How the transactions end.
+#[derive(Clone, Copy)]
+enum Ending {
+    Commit,
+    Rollback,
+}
+
+impl Ending {
+    fn sql(self) -> &'static str {
+        match self {
+            Ending::Commit => "COMMIT",
+            Ending::Rollback => "ROLLBACK",
+        }
+    }
+}
+
+/// Returns the SCRAM verifier of the password in the first line of `file`.
+fn read_verifier(file: &Path) -> Result<String, Failure> {
+    let text = read(file)?;
+    let password = text.lines().next().unwrap_or_default();
+    if password.is_empty() {
+        return Err(Failure::usage(format!(
+            "first line of password file \"{}\" is empty",
+            file.display()
+        )));
+    }
+    Ok(postgres_protocol::password::scram_sha_256(password.as_bytes()))
+}
+
 /// Applies the unsatisfied rules, in one transaction per database, and returns their statements.
 ///
-/// The statements always run, because later rules depend on earlier ones. Unless `commit` is set, the transactions are
-/// rolled back.
-async fn apply_rules(server: &Server, spec: &RoleSpec, commit: bool) -> Result<Vec<String>, Failure> {
-    let server_rules = spec.server_rules(|file| {
-        let password = read(file)?;
-        let password = password.lines().next().unwrap_or_default();
-        match password.is_empty() {
-            true => Err(Failure::usage(format!(
-                "first line of password file \"{}\" is empty",
-                file.display()
-            ))),
-            false => Ok(postgres_protocol::password::scram_sha_256(password.as_bytes())),
-        }
-    })?;
+/// The statements run even if they are rolled back, because later rules depend on earlier ones.
+async fn apply_rules(server: &Server, spec: &RoleSpec, ending: Ending) -> Result<Vec<String>, Failure> {
+    let server_rules = spec.server_rules(|file| read_verifier(file))?;
     let mut executed: Vec<String> = Vec::new();
     for (name, database) in &spec.databases {
         let client = server.connect(Some(name)).await?;
@@ -142,7 +160,7 @@ async fn apply_rules(server: &Server, spec: &RoleSpec, commit: bool) -> Result<V
                 }
             }
         }
-        execute(&client, if commit { "COMMIT" } else { "ROLLBACK" }).await?;
+        execute(&client, ending.sql()).await?;
     }
     Ok(executed)
 }

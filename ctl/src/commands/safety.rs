@@ -1,5 +1,9 @@
 //! Fetches and formats the agents' assessment of the cluster: whether it is available, its problems, which failures it
 //! survives, and its recovery window. Nothing is judged here.
+//!
+//! The *verdict* sums up that assessment as safe, degraded, unavailable or unknown. A *drill* is a test restore. A
+//! *comparison* checks a restored backup or a standby against the primary. It may cover only some tables, so a
+//! *rotation* is a series of comparisons that covers all.
 
 mod nagios;
 
@@ -190,18 +194,35 @@ pub(super) fn problem_facts(safety: &Safety, detail: Detail) -> Vec<(&'static st
     facts
 }
 
+/// What the failures on one line have in common. The order of the fields sorts the survivable ones first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LossGroup<'a> {
+    is_fatal: bool,
+    label: &'static str,
+    consequence: &'a str,
+}
+
+impl<'a> LossGroup<'a> {
+    fn of(loss: &'a Loss) -> LossGroup<'a> {
+        LossGroup {
+            is_fatal: !loss.survived,
+            label: loss_label(loss),
+            consequence: &loss.consequence,
+        }
+    }
+}
+
 /// Returns a labeled line for each failure of a node or site. Failures with the same consequence share one line.
 pub(super) fn loss_facts(safety: &Safety) -> Vec<(&'static str, String)> {
     let mut facts = Vec::new();
     // Each entry of `losses` is a hypothetical failure: what is lost, whether the cluster survives, and the result.
-    let mut consequences: Vec<(bool, &'static str, &str)> = safety
-        .losses
-        .iter()
-        .map(|loss| (!loss.survived, loss_label(loss), loss.consequence.as_str()))
-        .collect();
-    consequences.sort_unstable();
-    consequences.dedup();
-    for (_, label, consequence) in consequences {
+    let mut groups: Vec<LossGroup<'_>> = safety.losses.iter().map(LossGroup::of).collect();
+    groups.sort_unstable();
+    groups.dedup();
+    for LossGroup {
+        label, consequence, ..
+    } in groups
+    {
         let lost = safety
             .losses
             .iter()

@@ -244,8 +244,8 @@ pub async fn init(globals: &Globals, mut args: InitArgs) -> Result<(), Failure> 
     print_result(globals.output, &file, rebuilt.as_ref(), is_started, &command)
 }
 
-/// Returns the cluster's settings if the agent reports them, which proves that the cluster exists. In that case, it also
-/// updates `node.toml`, so that the node cannot create a second cluster if it loses its state, and checks that the
+/// Returns the cluster's settings if the agent reports them, which proves that the cluster exists. In that case, it
+/// also updates `node.toml`, so that the node cannot create a second cluster if it loses its state, and checks that the
 /// settings admit the networks of `--allow`.
 async fn confirm_cluster_exists(
     session: &Session,

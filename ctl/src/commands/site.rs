@@ -310,11 +310,12 @@ async fn run_procedure(
             ctx.session.wait_until_visible().await;
             return Ok(cluster);
         }
-        if let Some(latest) = procedure::newest(&ctx.session, kind).await
-            && matches!(latest.state(), State::Canceled | State::Failed)
-            && earlier.as_ref().is_none_or(|earlier| earlier.id < latest.id)
-        {
-            procedure::expect_state(&latest, State::Succeeded)?;
+        if let Some(latest) = procedure::newest(&ctx.session, kind).await {
+            let is_of_this_request = earlier.as_ref().is_none_or(|earlier| earlier.id < latest.id);
+            if is_of_this_request && matches!(latest.state(), State::Canceled | State::Failed) {
+                // This fails, with the reason why the procedure has ended.
+                procedure::expect_state(&latest, State::Succeeded)?;
+            }
         }
         if started.elapsed() > WAIT_NOTICE_DELAY && !notice_printed {
             notice_printed = true;

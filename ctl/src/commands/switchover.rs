@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
 use crate::session::{Client, Intent, Session};
 use crate::wall_time::{format_duration, parse_future_time, utc};
-use proto::control::{PlanSwitchoverRequest, Progress, SwitchoverRequest};
+use proto::control::{Cluster, PlanSwitchoverRequest, Progress, SwitchoverRequest};
 
 /// Move the primary role to a standby without data loss
 ///
@@ -54,12 +54,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     } else {
         &cluster.holder
     };
-    let problems = cluster.safety.iter().flat_map(|safety| &safety.problems);
-    let concerns_target =
-        |node: &str| !node.is_empty() && node != from && args.to.as_ref().is_none_or(|to| to == node);
-    for problem in problems.filter(|problem| concerns_target(&problem.node)) {
-        super::effect::warn(&problem.summary);
-    }
+    warn_about_candidates(&cluster, from, args.to.as_deref());
     if args.lose_slots {
         super::slot_warnings::before_promoting(&cluster, args.to.as_deref());
     }
@@ -82,8 +77,19 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     finish(ctx, &last_progress)
 }
 
+/// Shows the problems of the node `to`, or without one, those of every node other than the primary `from`.
+fn warn_about_candidates(cluster: &Cluster, from: &str, to: Option<&str>) {
+    // A problem of the whole cluster has no node.
+    let is_candidate = |node: &str| !node.is_empty() && node != from && to.is_none_or(|to| to == node);
+    let problems = cluster.safety.iter().flat_map(|safety| &safety.problems);
+    for problem in problems.filter(|problem| is_candidate(&problem.node)) {
+        super::effect::warn(&problem.summary);
+    }
+}
+
 /// Schedules a switchover for `due`, or cancels one if `due` is `None`.
 async fn schedule_or_cancel(ctx: &CommandContext, args: &Args, due: Option<i64>) -> Result<(), Failure> {
+    // In the request, a time of 0 cancels the switchover.
     let due_unix_ms = due.and_then(|due| u64::try_from(due).ok()).unwrap_or_default();
     let request = PlanSwitchoverRequest {
         request: Session::request_id(),

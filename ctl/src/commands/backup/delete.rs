@@ -1,4 +1,7 @@
 //! `pgctl backup delete`: deletes one backup. Every repository is checked before any is changed.
+//!
+//! The command asks the agents for running work, plans the deletion in each repository, has the user confirm it, and
+//! deletes. An `Obstacle` is a reason why the backup must stay, such as a pin. A *drill* is a test restore.
 
 use super::expire::format_window;
 use super::schedule;
@@ -56,6 +59,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     for opened in &repositories {
         let (repository, name) = (&opened.repository, opened.config.name.as_str());
         let planning = plan_deletion(repository, &opened.incarnation_key, id, &running, now_ms());
+        // There is no plan if this repository does not have the backup.
         if let Some(plan) = Box::pin(planning).await.map_err(repository_failure)? {
             deletions.push(Deletion {
                 repository: name,
@@ -74,6 +78,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         Preflight::of_archives(&repositories).print();
     } else {
         Box::pin(execute(globals, args, &repositories, &deletions)).await?;
+        // Tell the agents, so that `pgctl status` shows the remaining backups.
         super::notice::send(globals, super::notice::of(&repositories, None)).await;
     }
     if globals.output == Format::Json {
@@ -96,23 +101,20 @@ async fn execute(
         permitted.map_err(repository_failure)?;
     }
     let question = format!("Permanently delete backup \"{}\"?", args.id);
-    let described = deletions
-        .iter()
-        .fold(Preflight::of_archives(repositories), |preflight, deletion| {
-            let windows = deletion.plan.after.iter().map(format_window);
-            preflight
-                .change(
-                    "delete",
-                    format!(
-                        "{} from repository {}",
-                        backup_text(deletion),
-                        deletion.repository
-                    ),
-                )
-                .changes("keep", windows.map(|window| format!("recovery window {window}")))
-        });
-    described.pass(globals.output, args.consent, &question, Unattended::Refuse)?;
-    // The confirmation can take any time.
+    let mut preflight = Preflight::of_archives(repositories);
+    for deletion in deletions {
+        let backup = format!(
+            "{} from repository {}",
+            backup_text(deletion),
+            deletion.repository
+        );
+        let windows = deletion.plan.after.iter().map(format_window);
+        preflight = preflight
+            .change("delete", backup)
+            .changes("keep", windows.map(|window| format!("recovery window {window}")));
+    }
+    preflight.pass(globals.output, args.consent, &question, Unattended::Refuse)?;
+    // Ask again, because work may have started while the user was answering.
     let running = running_work(globals, repositories).await?;
     for (index, deletion) in deletions.iter().enumerate() {
         let (repository, key) = (&deletion.opened.repository, &deletion.opened.incarnation_key);

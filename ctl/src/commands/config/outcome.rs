@@ -1,8 +1,9 @@
-//! After `pgctl config` has stored a change of the settings, waits for the nodes and reports what it has achieved on each.
+//! After `pgctl config` has stored a change of the settings, waits for the nodes and reports what it has achieved on
+//! each.
 //!
 //! A stored value can fail to take effect in several ways: it needs a restart, a server rejects it
-//! (`ineffective_settings`), or another source such as `node.toml` overrides it (`overridden_settings`). An `Effect` is the
-//! state of the change on one node, and `holder` marks the primary.
+//! (`ineffective_settings`), or another source such as `node.toml` overrides it (`overridden_settings`). An `Effect` is
+//! the state of the change on one node, and `holder` marks the primary.
 
 use crate::commands::CommandContext;
 use crate::commands::effect::{self, Effect, Evidence};

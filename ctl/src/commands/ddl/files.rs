@@ -1,8 +1,8 @@
 //! Collects and reads the SQL files for `pgctl ddl`. Paths keep their command-line order, and `ddl::migrate::layout`
 //! selects and orders the files of a directory, as its migration tool (such as Flyway or Diesel) would.
 //!
-//! A *down migration* reverts a change, and is normally skipped. It is a file of its own, or follows the *up section* in
-//! the same file. A file's `objection` is the reason why pgctl cannot run it.
+//! A *down migration* reverts a change, and is normally skipped. It is a file of its own, or follows the *up section*
+//! in the same file. A file's `objection` is the reason why pgctl cannot run it.
 
 use crate::failure::Failure;
 use crate::output::escape_control;

@@ -202,7 +202,8 @@ impl Run<'_> {
         Ok((progress == Progress::NothingLeft).then_some(series))
     }
 
-    /// Runs one rollout. It records the unrecorded files if there are any, or else runs a batch or the next pending file.
+    /// Runs one rollout. It records the unrecorded files if there are any, or else runs a batch or the next pending
+    /// file.
     async fn apply_next(&mut self, records: &Records, series: &Series) -> Result<Progress, Failure> {
         self.check_series(records, series).await?;
         let unrecorded = series.select(|state| state == State::Unrecorded);

@@ -1,8 +1,9 @@
 //! Reads from the primary which migration files a database has received. A standby could lag, and report an applied
 //! file as pending.
 //!
-//! These *records* are pgctl's table `pgctl.migrations` (the *history*), and the *version tables* of migration tools such
-//! as Flyway. The files run in *rollouts*: schema changes that the agents execute as the database role `rollout.role`.
+//! These *records* are pgctl's table `pgctl.migrations` (the *history*), and the *version tables* of migration tools
+//! such as Flyway. The files run in *rollouts*: schema changes that the agents execute as the database role
+//! `rollout.role`.
 
 use super::agents::{self, call_rollout};
 use super::apply::NO_RESPONSE_TIMEOUT;
@@ -159,8 +160,8 @@ pub async fn read(session: &Session, request: &MigrationsRequest) -> Result<Opti
 /// Asks the configured agents, and then the primary's agent at `executor`, the address that its peers use. That address
 /// is empty without a primary.
 ///
-/// Returns `None` if the primary's agent is too old. If that agent does not answer, it is assumed to be too old when all
-/// the configured agents that have answered are.
+/// Returns `None` if the primary's agent is too old. If that agent does not answer, it is assumed to be too old when
+/// all the configured agents that have answered are.
 async fn read_once(
     session: &Session,
     executor: String,

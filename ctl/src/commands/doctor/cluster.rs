@@ -47,9 +47,12 @@ pub(super) async fn status(
     };
     let status = async { safety::settled_cluster(&ctx()?.session).await }.await;
     let is_local = !args.has_connection_string();
+    // Decide whether the agents' answer, or their failure to answer, concerns this server.
     let is_relevant = match (&status, system_id) {
         (Ok(cluster), Some(system_id)) => cluster.system_id == system_id,
+        // Without both identifiers, only this machine's server is assumed to belong to the default agents.
         (Ok(_), None) | (Err(_), Some(_)) => is_local,
+        // Nothing suggests that the server has a cluster.
         (Err(_), None) => false,
     };
     Ok(match status {
@@ -100,9 +103,11 @@ fn severity(cluster: &Cluster, problem: &Problem) -> Severity {
         "sync-degraded" => cluster.members.len() < 2,
         _ => false,
     };
+    // `warnings` has the summaries of the problems that raise an alarm.
+    let raises_alarm = warnings.any(|it| *it == problem.summary);
     match problem.severity() {
         ProblemSeverity::Critical => Severity::Danger,
-        _ if is_by_design || !warnings.any(|it| *it == problem.summary) => Severity::Note,
+        _ if is_by_design || !raises_alarm => Severity::Note,
         _ => Severity::Warning,
     }
 }

@@ -102,6 +102,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let opened = which.open().await?;
     let dump = find_dump(&opened, &args.id).await?;
     check_options(globals, args, &dump)?;
+    // The volume that receives the output file or the temporary directory must be mounted.
     let needs_work_dir = args.needs_work_dir(&dump, args.jobs);
     if let Some(path) = args.file.as_ref().or(needs_work_dir.then_some(&args.work_dir)) {
         require_volume(&which.config, path)?;
@@ -112,6 +113,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     match (&args.file, &args.dbname) {
         (Some(file), _) => {
             let new_file = NewFile::create(file, 0o600)?;
+            // A new file replaces nothing, so `pass` only describes it, or ends a dry run.
             let consent = Consent {
                 yes: true,
                 ..args.consent
@@ -178,6 +180,8 @@ impl DatabaseLoad<'_> {
         if !self.args.clean {
             return self.load_into(target).await.map_err(partial_load_failure);
         }
+        // For `--clean`, load a new database and exchange it for the old one if possible. Otherwise replace the objects
+        // within the database, in one transaction and therefore with one job.
         if !self.args.is_partial()
             && let Some(replacement) = Replacement::begin(target)?
         {
@@ -215,7 +219,8 @@ impl DatabaseLoad<'_> {
     }
 }
 
-/// A single transaction would not do, because it could exhaust the server's lock table.
+/// Adds to the hint that a failed load may have left objects behind. The load cannot be one transaction, because that
+/// could exhaust the server's lock table.
 fn partial_load_failure(failure: Failure) -> Failure {
     match failure {
         Failure::Refused { id, message, hint } if id == "local" => Failure::Refused {
@@ -370,6 +375,7 @@ async fn load_from_work_dir(
 
 /// Warns about or refuses the options that do not apply to this dump and destination.
 fn check_options(globals: &Globals, args: &Args, dump: &Dump) -> Result<(), Failure> {
+    // Every field is named, so that a new option does not compile until it is considered here.
     let Args {
         id: _,
         file,

@@ -141,6 +141,7 @@ async fn select(
             continue;
         }
         selected.insert(archive.clone());
+        // Include the archives of the cluster's earlier major versions.
         if repositories.incarnation.is_none() {
             selected.extend(
                 predecessors(&repository, archive)

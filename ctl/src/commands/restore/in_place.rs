@@ -98,8 +98,8 @@ fn check_same_cluster(globals: &Globals, which: &RepositoryArgs, cluster: &Clust
     Ok(())
 }
 
-/// Returns whether the user has chosen a node file: with `--config` on the command line, or with `PGCTL_NODE_CONFIG`. An
-/// option that selects the agents overrides that variable.
+/// Returns whether the user has chosen a node file: with `--config` on the command line, or with `PGCTL_NODE_CONFIG`.
+/// An option that selects the agents overrides that variable.
 fn names_config_file(globals: &Globals) -> bool {
     let selects_agents = globals.cluster().is_some() || globals.is_typed("endpoint");
     let is_from_variable = std::env::var_os("PGCTL_NODE_CONFIG").is_some() && !selects_agents;

@@ -1,8 +1,8 @@
 //! Keeps the server in a restored directory (a *copy*) from acting as production, until the user removes one file.
 //!
-//! That file is `pgctl.copy.conf` ([`COPY_FILE`]). Each `CopySetting` in it turns off an `Activity`, such as subscriptions
-//! or scheduled jobs. The *publisher block* also keeps the copy from connecting to a publisher, where `DROP SUBSCRIPTION`
-//! would drop the slot that production uses.
+//! That file is `pgctl.copy.conf` ([`COPY_FILE`]). Each `CopySetting` in it turns off an `Activity`, such as
+//! subscriptions or scheduled jobs. The *publisher block* also keeps the copy from connecting to a publisher, where
+//! `DROP SUBSCRIPTION` would drop the slot that production uses.
 
 use super::account::Account;
 use super::launch::shell_word;
@@ -47,7 +47,6 @@ pub(super) fn end_command() -> String {
 pub(super) fn isolate(data_dir: &Path) -> io::Result<Vec<CopySetting>> {
     let settings = settings_for_users(&original_settings(data_dir)).into_iter();
     let (archiving, in_file): (Vec<_>, Vec<_>) = settings.partition(|it| it.activity == Activity::Archiving);
-
     let text = String::from_iter(in_file.iter().map(|it| line(it.name, &it.value)));
     let at_promotion = line("recovery_end_command", &end_command());
     os_account::write(data_dir.join(COPY_FILE), format!("{HEADING}{text}{at_promotion}"))?;
@@ -56,8 +55,8 @@ pub(super) fn isolate(data_dir: &Path) -> io::Result<Vec<CopySetting>> {
     Ok(archiving)
 }
 
-/// Includes [`COPY_FILE`], which has `settings`, at the end of `postgresql.conf`. A value from `ALTER SYSTEM` would override
-/// the file, so it moves to a line before the inclusion.
+/// Includes [`COPY_FILE`], which has `settings`, at the end of `postgresql.conf`. A value from `ALTER SYSTEM` would
+/// override the file, so it moves to a line before the inclusion.
 fn include_copy_file(data_dir: &Path, settings: &[CopySetting]) -> io::Result<()> {
     let is_in_file = |name: &str| settings.iter().any(|it| it.name == name);
     let auto_conf = data_dir.join(AUTO_CONF);

@@ -33,8 +33,8 @@ pub(super) struct Wanted {
 impl Wanted {
     pub(super) fn new(incarnation: &IncarnationKey, target: &Target, planned: &PreparedPlan) -> Wanted {
         let plan = &planned.plan;
-        // Some targets mean different points as the archive grows, so add what the plan has resolved them to. `reach` is
-        // the last segment to replay, and `target_at` is the position of the target.
+        // Some targets mean different points as the archive grows, so add what the plan has resolved them to. `reach`
+        // is the last segment to replay, and `target_at` is the position of the target.
         let depends_on = match target.point {
             RecoveryTarget::Latest => plan.reach.clone(),
             RecoveryTarget::Immediate | RecoveryTarget::Name(_) => {

@@ -178,8 +178,8 @@ pub(super) async fn plan_restore(
     }
 }
 
-/// Returns whether planning could succeed with a wrong result unless the current WAL is archived: the archive always has
-/// an end, and may have an older restore point of the same name.
+/// Returns whether planning could succeed with a wrong result unless the current WAL is archived: the archive always
+/// has an end, and may have an older restore point of the same name.
 fn needs_archiving_first(point: &RecoveryTarget) -> bool {
     match point {
         RecoveryTarget::Latest | RecoveryTarget::Name(_) | RecoveryTarget::Xid(_) => true,

@@ -85,6 +85,7 @@ struct CheckedOutput<'a> {
 /// The database in which data is replaced.
 struct Replaced {
     database: String,
+    /// Whether it is the source database itself, another one of its cluster, or unrelated.
     kinship: Kinship,
 }
 
@@ -113,6 +114,7 @@ pub(super) async fn run(globals: &Globals, request: &ExtractRequest) -> Result<(
         eprintln!("{line}");
     }
     let lacks = planned.planned.lacks.clone();
+    // Prompt only if existing data is replaced.
     let mut consent = request.consent;
     consent.yes |= replaced.is_none();
     let (question, unattended) = match &replaced {
@@ -130,6 +132,7 @@ pub(super) async fn run(globals: &Globals, request: &ExtractRequest) -> Result<(
     let report = match extracted {
         Ok(report) => report,
         Err(failure) => {
+            // Another attempt can then skip the restore.
             temp_server.keep();
             return Err(failure);
         }
@@ -189,10 +192,8 @@ fn check_output<'a>(
 
 /// Returns why replacing the destination's data needs explicit consent, even in a script.
 fn danger(target: &Target, destination: Kinship, lacks_commits: bool) -> Option<&'static str> {
-    if matches!(target.point, RecoveryTarget::Name(_))
-        && lacks_commits
-        && !matches!(destination, Kinship::OtherCluster)
-    {
+    let may_use_older_restore_point = matches!(target.point, RecoveryTarget::Name(_)) && lacks_commits;
+    if may_use_older_restore_point && destination != Kinship::OtherCluster {
         return Some("A later restore point of this name may not be archived.");
     }
     if target.point != RecoveryTarget::Latest || target.timeline.is_some() {

@@ -123,17 +123,9 @@ fn reject_tablespaces_of_other_data_directories(
     into: &Path,
     mappings: &[TablespaceMapping],
 ) -> Result<(), Failure> {
-    // The directory has not been copied or renamed if its `hba_file` setting still points into it.
-    let own_file = into.canonicalize().unwrap_or_default().join("pg_hba.conf");
-    let has_setting = |name| {
-        let lines = pg_conf_files::setting_lines(&into.join(name));
-        let last = lines.iter().rfind(|line| line.name == "hba_file");
-        last.is_some_and(|line| Path::new(&line.value) == own_file)
-    };
-    let owns_its_tablespaces = repository::is_interrupted(into)
-        || ["pgctl.conf", "postgresql.auto.conf"]
-            .into_iter()
-            .any(has_setting);
+    if owns_its_tablespaces(into) {
+        return Ok(());
+    }
     let is_explicitly_mapped =
         |mapping: &TablespaceMapping| remaps.iter().any(|remap| remap.target() == mapping.to);
     let is_nonempty = |mapping: &TablespaceMapping| {
@@ -141,7 +133,7 @@ fn reject_tablespaces_of_other_data_directories(
     };
     match mappings
         .iter()
-        .find(|mapping| !owns_its_tablespaces && !is_explicitly_mapped(mapping) && is_nonempty(mapping))
+        .find(|mapping| !is_explicitly_mapped(mapping) && is_nonempty(mapping))
     {
         None => Ok(()),
         Some(mapping) => Err(refused(
@@ -154,6 +146,21 @@ fn reject_tablespaces_of_other_data_directories(
             "Specify its location with --tablespace-map, either this one to overwrite it or another.",
         )),
     }
+}
+
+/// Returns whether the data directory is an interrupted restore, or has not been copied or renamed. The latter is so if
+/// its `hba_file` setting still points into it.
+fn owns_its_tablespaces(data_dir: &Path) -> bool {
+    let own_file = data_dir.canonicalize().unwrap_or_default().join("pg_hba.conf");
+    let names_own_file = |name: &str| {
+        let lines = pg_conf_files::setting_lines(&data_dir.join(name));
+        let last = lines.iter().rfind(|line| line.name == "hba_file");
+        last.is_some_and(|line| Path::new(&line.value) == own_file)
+    };
+    repository::is_interrupted(data_dir)
+        || ["pgctl.conf", "postgresql.auto.conf"]
+            .into_iter()
+            .any(names_own_file)
 }
 
 /// Returns the required and free space on each file system, or nothing if there is no destination.

@@ -1,8 +1,8 @@
 //! A temporary server, restored from a backup so that `pgctl restore --scratch` can extract data from it.
 //!
 //! The server listens only on a Unix socket in a private directory, which also holds its data and tablespaces. If the
-//! extraction fails, that directory remains as a *kept copy*. A later run reuses it if it has reached the `Wanted` state,
-//! and otherwise deletes it.
+//! extraction fails, that directory remains as a *kept copy*. A later run reuses it if it has reached the `Wanted`
+//! state, and otherwise deletes it.
 
 use super::account::{Account, ChosenBy};
 use super::files::FileRestore;
@@ -166,7 +166,8 @@ impl<'a> PlannedServer<'a> {
         restore.run(data_dir).await.map(drop)
     }
 
-    /// Deletes the obsolete copies, and starts a server that has reached the target: the reusable copy, or else a new one.
+    /// Deletes the obsolete copies, and starts a server that has reached the target: the reusable copy, or else a new
+    /// one.
     pub(super) async fn start(mut self) -> Result<RestoredServer<'a>, Failure> {
         let environment = self.environment;
         for dir in self.obsolete.drain(..) {

@@ -381,7 +381,8 @@ fn update_node_parameters(file: &mut NodeFile, changed: Option<&serde_json::Valu
     }
 }
 
-/// Writes the state files, and makes all new files permanent. `node.toml` comes last, because it marks the node as set up.
+/// Writes the state files, and makes all new files permanent. `node.toml` comes last, because it marks the node as set
+/// up.
 fn commit(
     args: &InitArgs,
     source: &Source,

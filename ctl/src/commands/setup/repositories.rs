@@ -100,15 +100,18 @@ pub(super) fn apply(
     if entries.is_empty() && location.is_some() {
         entries.push(toml! { name = "main" }.into());
     }
-    let matching = entries
-        .iter()
-        .position(|entry| location.is_some() && location_of(entry).as_deref() == location);
+    let matching = location.and_then(|location| {
+        entries
+            .iter()
+            .position(|entry| location_of(entry).as_deref() == Some(location))
+    });
     let Some(Value::Table(entry)) = entries.get_mut(matching.unwrap_or(0)) else {
         return Ok(());
     };
     // The cluster's credentials for a bucket stay, unless the caller has its own.
     let has_credentials = std::env::var_os("AWS_ACCESS_KEY_ID").is_some();
-    if let Some(location) = location.filter(|_| matching.is_none() || has_credentials) {
+    let keeps_location = matching.is_some() && !has_credentials;
+    if !keeps_location && let Some(location) = location {
         entry.retain(|field, _| !LOCATION_FIELDS.contains(&field));
         entry.extend(parse_location(location)?);
     }
@@ -149,18 +152,29 @@ fn key_file(path: &Path) -> Result<PathBuf, Failure> {
 
 /// Converts the value of `--repository` into the field of an entry.
 fn parse_location(location: &str) -> Result<Table, Failure> {
-    let Some(bucket) = location.strip_prefix("s3://") else {
-        if !Path::new(location).is_absolute() || !Path::new(location).is_dir() {
-            let message =
-                format!("repository \"{location}\" is neither an existing directory nor an s3:// location");
-            return Err(setup_error(
-                message,
-                "Mount the shared directory on every node, and specify its absolute path.",
-            ));
-        }
-        return Ok(toml! { path = location });
-    };
-    let (bucket, prefix) = bucket.split_once('/').unwrap_or((bucket, ""));
+    match location.strip_prefix("s3://") {
+        Some(bucket_and_prefix) => s3_location(bucket_and_prefix),
+        None => directory_location(location),
+    }
+}
+
+fn directory_location(location: &str) -> Result<Table, Failure> {
+    if !Path::new(location).is_absolute() || !Path::new(location).is_dir() {
+        let message =
+            format!("repository \"{location}\" is neither an existing directory nor an s3:// location");
+        return Err(setup_error(
+            message,
+            "Mount the shared directory on every node, and specify its absolute path.",
+        ));
+    }
+    Ok(toml! { path = location })
+}
+
+/// Takes the region, the endpoint and the credentials from the environment.
+fn s3_location(bucket_and_prefix: &str) -> Result<Table, Failure> {
+    let (bucket, prefix) = bucket_and_prefix
+        .split_once('/')
+        .unwrap_or((bucket_and_prefix, ""));
     let mut s3 = toml! { bucket = bucket prefix = prefix };
     if std::env::var_os("AWS_REGION").is_none() {
         return Err(setup_error(

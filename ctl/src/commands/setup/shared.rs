@@ -105,7 +105,8 @@ pub(super) fn apply(
     install_files(&files)
 }
 
-/// Applies the node's `options` to the `value` of a shared key. For virtual IPs, sets this machine's interface in `file`.
+/// Applies the node's `options` to the `value` of a shared key. For virtual IPs, sets this machine's interface in
+/// `file`.
 fn adapt_to_node(
     file: &mut NodeFile,
     key: &str,

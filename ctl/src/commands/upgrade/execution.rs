@@ -1,5 +1,5 @@
-//! Sends a request, such as a cutover, to a running major upgrade, and polls the upgrade's phase until it shows success or
-//! failure.
+//! Sends a request, such as a cutover, to a running major upgrade, and polls the upgrade's phase until it shows success
+//! or failure.
 //!
 //! In an `UpgradeState`, `order` is the pending request, and `note` explains a wait or why the last request failed.
 //! `replace` is set for `--replace`: at the finish, the agents then move to the new cluster, which has no upgrade.

@@ -33,6 +33,7 @@ pub async fn run(
     let name = WalName::parse(name).ok_or(Failure::WalNotFound)?;
     let plan = read_plan(plan_file)?;
     let data_dir = plan_file.parent().unwrap_or(Path::new("."));
+    // The publisher block is a file that keeps a restored subscriber from connecting to production's publisher.
     if !belongs_to_other_account(data_dir) && !is_background {
         publisher_block::update_in_recovery(data_dir, matches!(name, WalName::Segment(_)))
             .map_err(|error| stop_recovery(format!("could not isolate the restored copy: {error}")))?;
@@ -49,7 +50,9 @@ pub async fn run(
             return Ok(());
         }
     }
-    let reader = RecoveryReader::new(plan, data_dir, 0);
+    // This process fetches one file, so it reads nothing ahead.
+    let read_ahead_bytes = 0;
+    let reader = RecoveryReader::new(plan, data_dir, read_ahead_bytes);
     let file = fetch_with_retries(repositories, &reader, name).await?;
     link_or_write(&file, path)
         .map_err(|error| stop_recovery(format!("could not write file \"{}\": {error}", path.display())))

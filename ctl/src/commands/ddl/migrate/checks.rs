@@ -1,9 +1,9 @@
 //! The conditions under which `pgctl ddl migrate` stops, and the words of `--allow` that accept them.
 //!
-//! Two kinds of *records* say which files have run. The *history* is pgctl's table `pgctl.migrations`. A *version table*
-//! belongs to a migration tool such as Flyway. A `Series` is the directory's files with their states. Its `tool` is the
-//! one whose version table pgctl maintains, and its `name` is that table. A *danger* is a lint finding of the highest
-//! severity.
+//! Two kinds of *records* say which files have run. The *history* is pgctl's table `pgctl.migrations`. A *version
+//! table* belongs to a migration tool such as Flyway. A `Series` is the directory's files with their states. Its `tool`
+//! is the one whose version table pgctl maintains, and its `name` is that table. A *danger* is a lint finding of the
+//! highest severity.
 
 use super::super::planning;
 use super::super::records::Records;

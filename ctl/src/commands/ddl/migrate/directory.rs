@@ -68,17 +68,17 @@ pub fn series(args: &Args, directory: &Directory, records: &Records) -> Result<S
     let series_with =
         |table: Option<&VersionTable>| Series::new(directory, table, records.history.clone(), schema);
     let without_table = series_with(None)?;
+    // Decides whether pgctl maintains the tool's version table in addition to its history.
     let uses_table = |table: &VersionTable| {
         if args.tool.is_some() || args.table.is_some() {
             return args.tool != Some(Tool::None);
         }
-        // A directory stays with the record that it has.
+        // Without those options, a directory stays with the record that it has. One that has none gets the table.
         if was_always_maintained(tool) {
             return tool.owns(table) || without_table.is_new();
         }
-        let is_adopted = series_with(Some(table)).is_ok_and(|it| it.has_history());
-        let all_are_pending = || without_table.select(|state| !state.is_pending()).is_empty();
-        is_adopted || all_are_pending()
+        let has_recorded_with_table = series_with(Some(table)).is_ok_and(|it| it.has_history());
+        has_recorded_with_table || are_all_pending(&without_table)
     };
     match table_of(args, tool, records).filter(uses_table) {
         Some(table) => Ok(series_with(Some(&table))?),
@@ -87,6 +87,10 @@ pub fn series(args: &Args, directory: &Directory, records: &Records) -> Result<S
         )),
         None => Ok(without_table),
     }
+}
+
+fn are_all_pending(series: &Series) -> bool {
+    series.select(|state| !state.is_pending()).is_empty()
 }
 
 /// Release 0.5.0 maintained the version tables of these tools only. It recorded other tools' files in the history

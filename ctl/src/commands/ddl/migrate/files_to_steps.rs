@@ -52,8 +52,8 @@ impl Origin {
         })
     }
 
-    /// Marks the tables that were created since as new, so that the planner assumes that no application uses them. A large
-    /// table does not count, because it may be an old one under a new name.
+    /// Marks the tables that were created since as new, so that the planner assumes that no application uses them. A
+    /// large table does not count, because it may be an old one under a new name.
     fn mark_new_tables(&self, catalog: &mut Catalog) {
         // `created_in` is the number of the planned file that creates a table.
         const FIRST_FILE: u32 = 1;

@@ -1,7 +1,7 @@
 //! Runs the rollouts of `pgctl ddl migrate`, and deals with those of concurrent and interrupted invocations.
 //!
-//! A *rollout* is a schema change that the agents execute in resumable steps. Only one can be unfinished at a time, and a
-//! failed one stays unfinished until it is resumed or aborted. It has one migration file, or several in a *batch*.
+//! A *rollout* is a schema change that the agents execute in resumable steps. Only one can be unfinished at a time, and
+//! a failed one stays unfinished until it is resumed or aborted. It has one migration file, or several in a *batch*.
 //!
 //! The *records* say which files have run: pgctl's table `pgctl.migrations` (the *history*), and the version table of a
 //! migration tool such as Flyway. A `Series` is the directory's files with their states. The first step of every
@@ -262,8 +262,8 @@ impl Run<'_> {
         result
     }
 
-    /// Protects `steps` from a concurrent run of the migration tool. They hold its lock, and first check that its version
-    /// table is unchanged if pgctl does not maintain that table.
+    /// Protects `steps` from a concurrent run of the migration tool. They hold its lock, and first check that its
+    /// version table is unchanged if pgctl does not maintain that table.
     fn guard_against_tool(
         &self,
         records: &Records,

@@ -69,8 +69,8 @@ impl Configuration {
         Ok(configuration)
     }
 
-    /// Turns off the repository check if it would initialize the empty location of a clone's repository, which a dry run
-    /// must not do.
+    /// Turns off the repository check if it would initialize the empty location of a clone's repository, which a dry
+    /// run must not do.
     async fn skip_check_if_uninitialized(&mut self) -> Result<(), Failure> {
         for config in self.file.repositories()? {
             let exists = Repository::is_initialized(&config)
@@ -173,8 +173,8 @@ impl Configuration {
     }
 }
 
-/// The old secret makes old credentials valid again, so it is reused only together with all their revocations, and never
-/// in a clone. Only an authentic and current record is known to have them all.
+/// The old secret makes old credentials valid again, so it is reused only together with all their revocations, and
+/// never in a clone. Only an authentic and current record is known to have them all.
 fn may_reuse_secret(source: &Source, mode: Mode) -> bool {
     let has_all_revocations = source.latest.is_authenticated && !source.latest.newer_is_damaged;
     has_all_revocations && mode == Mode::Replace

@@ -316,8 +316,8 @@ impl Selection {
         }
     }
 
-    /// Returns why a PostgreSQL parameter must not be restored. Sets `lacks_certificate` if the reason is a missing server
-    /// certificate or key.
+    /// Returns why a PostgreSQL parameter must not be restored. Sets `lacks_certificate` if the reason is a missing
+    /// server certificate or key.
     fn parameter_objection(
         &mut self,
         name: &str,

@@ -1,9 +1,9 @@
 //! Finds the cluster to rebuild in a repository, and checks that it is no longer running.
 //!
 //! An *incarnation* is the archive of one cluster name and system identifier. A major upgrade begins a new one, whose
-//! *predecessors* are those of the earlier versions. Its *cluster record* is the copy of the cluster's configuration and
-//! members that the agents store there. The record also has the highest timeline that the cluster has *reserved* for a
-//! promotion.
+//! *predecessors* are those of the earlier versions. Its *cluster record* is the copy of the cluster's configuration
+//! and members that the agents store there. The record also has the highest timeline that the cluster has *reserved*
+//! for a promotion.
 
 use super::super::{InitArgs, repositories, setup_error};
 use crate::failure::Failure;

@@ -123,8 +123,8 @@ impl Configuration {
         Ok(())
     }
 
-    /// Fails if a restore to the end of the archive would miss WAL that `other` has. Otherwise merges its highest timeline
-    /// and its revoked credentials into the configuration, and notes if only it has the latest settings.
+    /// Fails if a restore to the end of the archive would miss WAL that `other` has. Otherwise merges its highest
+    /// timeline and its revoked credentials into the configuration, and notes if only it has the latest settings.
     async fn check_and_merge(
         &mut self,
         source: &Source,
