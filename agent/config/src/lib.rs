@@ -133,22 +133,26 @@ pub fn load_text(
         .extend(ca_file::warnings(&loaded.config.fencing.devices));
     let data_dir = loaded.config.postgres.as_ref().map(|postgres| &postgres.data_dir);
     if let Some(data_dir) = data_dir.filter(|path| is_mount_point(path)) {
-        let (kind, remedy) = match data_dir.is_symlink() {
-            true => (
-                "symbolic link to another volume",
-                "set postgres.data_dir to its target",
-            ),
-            false => (
-                "mount point",
-                "move the data to a subdirectory and update postgres.data_dir",
-            ),
-        };
-        loaded.warnings.push(format!(
-            "data directory \"{}\" is a {kind} and cannot be renamed, which reinitialization requires; {remedy}",
-            data_dir.display()
-        ));
+        loaded.warnings.push(mount_point_warning(data_dir));
     }
     Ok(loaded)
+}
+
+fn mount_point_warning(data_dir: &Path) -> String {
+    let (kind, remedy) = match data_dir.is_symlink() {
+        true => (
+            "symbolic link to another volume",
+            "set postgres.data_dir to its target",
+        ),
+        false => (
+            "mount point",
+            "move the data to a subdirectory and update postgres.data_dir",
+        ),
+    };
+    format!(
+        "data directory \"{}\" is a {kind} and cannot be renamed, which reinitialization requires; {remedy}",
+        data_dir.display()
+    )
 }
 
 fn is_mount_point(path: &Path) -> bool {

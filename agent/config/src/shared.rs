@@ -1,10 +1,14 @@
-//! Extracts the keys that nodes share: their values for `pgctl join` and the repositories, and their digests for the
-//! comparison between nodes.
+//! Handles the *shared keys* of `node.toml`: those that should have the same value on several nodes, such as
+//! `postgres.hba`. A key's `shared_by` says on which nodes.
+//!
+//! `pgctl join` copies their values to a new node, together with the files that they name, and the repositories store
+//! them for disaster recovery. Agents compare digests of the values in order to report differences. The operator can
+//! exempt a key from that comparison in `node.overrides`.
 
 use super::keys::{self, Scope};
 use super::reader::Reader;
 use super::{NodeConfig, dump, fencing, secrets, shared_files};
-use agent_core::shared_config::{ConfigDigests, SharedConfig, SharedValue, is_within};
+use agent_core::shared_config::{ConfigDigests, SharedConfig, SharedFile, SharedValue, is_within};
 use pg_formats::overrides_setting;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
@@ -112,14 +116,8 @@ impl NodeConfig {
         };
         let mut values = dump::effective(self);
         match alter_system {
-            // A later value replaces the digest of an earlier one.
-            Some(parameters) => {
-                let compared = parameters
-                    .into_iter()
-                    .filter(|it| is_operator_parameter(&it.0, &it.1));
-                let table = compared.map(|(name, value)| (name, Value::from(value))).collect();
-                values.push((PARAMETERS.to_owned(), Value::Table(table)));
-            }
+            // This entry comes last, so its digests replace those of the same parameters in `node.toml`.
+            Some(parameters) => values.push((PARAMETERS.to_owned(), alter_system_table(parameters))),
             None => result.overrides.push(PARAMETERS.to_owned()),
         }
         for (key, value) in values {
@@ -128,19 +126,33 @@ impl NodeConfig {
                 continue;
             };
             let compared = files.iter().filter(|file| file.key == key && file.is_compared());
-            let contents: Vec<_> = compared.filter_map(|file| Some(file.read()?.content)).collect();
+            let named_files: Vec<SharedFile> = compared.filter_map(|file| file.read()).collect();
             for (name, text) in comparable_parts(&key, value, members) {
-                let mut hasher = Sha256::new_with_prefix(text);
-                contents
-                    .iter()
-                    .for_each(|content| hasher.update(content.expose()));
-                let hash = hasher.finalize();
-                let digest = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
+                let digest = short_digest(&text, &named_files);
                 result.digests.insert(name, (shared_by, digest));
             }
         }
         result
     }
+}
+
+/// Returns the first four bytes of the SHA-256 of `text` and the contents of `files`.
+fn short_digest(text: &str, files: &[SharedFile]) -> u32 {
+    let mut hasher = Sha256::new_with_prefix(text);
+    for file in files {
+        hasher.update(file.content.expose());
+    }
+    let hash = hasher.finalize();
+    u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]])
+}
+
+/// Converts the compared parameters of `postgresql.auto.conf` to the form of `postgres.parameters`.
+fn alter_system_table(mut parameters: BTreeMap<String, String>) -> Value {
+    parameters.retain(|name, value| is_operator_parameter(name, value));
+    let fields = parameters
+        .into_iter()
+        .map(|(name, value)| (name, Value::from(value)));
+    Value::Table(fields.collect())
 }
 
 /// Returns whether a parameter in `postgresql.auto.conf` takes effect, and is not left over from a restore.
@@ -152,6 +164,7 @@ fn is_operator_parameter(name: &str, value: &str) -> bool {
 fn comparable_parts(key: &str, value: Value, members: &[&str]) -> Vec<(String, String)> {
     let whole = |text: String| vec![(key.to_owned(), text)];
     match (key, value) {
+        // These values mean that the key is not set.
         (_, Value::Boolean(false)) => Vec::new(),
         (_, Value::Array(items)) if items.is_empty() => Vec::new(),
         (PARAMETERS, Value::Table(parameters)) => parameters

@@ -1,4 +1,7 @@
 //! Lists and reads the files that the shared keys of `node.toml` name.
+//!
+//! A *shared key*, such as `hooks.run`, should have the same value on several nodes. `pgctl join` copies it to a new
+//! node together with these files, such as a hook's script or a repository's key.
 
 use super::{FenceMethod, NodeConfig, Postgres};
 use agent_core::shared_config::SharedFile;
@@ -77,18 +80,7 @@ pub(super) fn list(config: &NodeConfig) -> Vec<NamedFile> {
         files.add_command("hooks.run", &hook.program, &hook.arguments);
     }
     for device in &config.fencing.devices {
-        const KEY: &str = "fencing.devices";
-        match &device.method {
-            FenceMethod::Agent { program, options } => {
-                let named = options
-                    .iter()
-                    .filter(|(name, _)| *name == "identity_file" || name.ends_with("_script"));
-                files.add(KEY, named.filter_map(|(_, value)| value.split(' ').next()));
-                files.add(KEY, [program]);
-            }
-            FenceMethod::Command { program, arguments } => files.add_command(KEY, program, arguments),
-            FenceMethod::Http(call) => files.add(KEY, &call.ca_file),
-        }
+        files.add_fence_method(&device.method);
     }
     for repository in &config.repositories {
         const KEY: &str = "archive.repositories";
@@ -130,6 +122,23 @@ impl FileList {
         }));
     }
 
+    fn add_fence_method(&mut self, method: &FenceMethod) {
+        const KEY: &str = "fencing.devices";
+        match method {
+            FenceMethod::Agent { program, options } => {
+                // These options of a fence agent begin with a path, which arguments can follow.
+                let named = options
+                    .iter()
+                    .filter(|(name, _)| *name == "identity_file" || name.ends_with("_script"));
+                self.add(KEY, named.filter_map(|(_, value)| value.split(' ').next()));
+                self.add(KEY, [program]);
+            }
+            FenceMethod::Command { program, arguments } => self.add_command(KEY, program, arguments),
+            FenceMethod::Http(call) => self.add(KEY, &call.ca_file),
+        }
+    }
+
+    /// Adds `program` and, if that is an interpreter, its script.
     fn add_command(&mut self, key: &'static str, program: &Path, arguments: &[String]) {
         let name = program.file_name().unwrap_or_default().to_string_lossy();
         let is_interpreter =
@@ -138,6 +147,7 @@ impl FileList {
         self.add(key, arguments.first().filter(|_| is_interpreter));
     }
 
+    /// Adds the environment file, the files that `pg_hba.conf` entries include, and the TLS and Kerberos files.
     fn add_server_files(&mut self, postgres: &Postgres) {
         self.add("postgres.environment_file", &postgres.environment_file);
         for line in &postgres.hba {

@@ -1,4 +1,7 @@
 //! The metrics of the scheduled backup jobs and of WAL archiving.
+//!
+//! A *drill* is a scheduled test restore. `page.gauge` adds one value, and `page.labeled` one value per set of labels.
+//! Job times are Unix times in milliseconds.
 
 use super::checks::RequestContext;
 use super::prometheus::{MetricsPage, count, from_bool, seconds};
@@ -85,6 +88,8 @@ fn verify_alarm(page: &mut MetricsPage, context: &RequestContext<'_>) {
     let last = snapshot.state.jobs.records.iter().rev().find(is_completed_verify);
     let reports = snapshot.view.reports.values();
     let archives = reports.filter_map(|(_, report)| report.archive.as_ref());
+    // Prefer the primary's listing of the repositories, which alone counts the missing segments, and then the latest
+    // one.
     let newest_listing = archives.max_by_key(|it| (it.missing_segments.is_some(), it.listed_at));
     let has_damage = newest_listing.is_some_and(|it| it.damaged_objects.is_some());
     let has_alarm = last.is_some_and(|it| it.outcome == JobOutcome::Alarm);

@@ -1,10 +1,14 @@
 //! The metrics of the cluster's assessment and of this node's takeover checks. An unknown value has no series.
+//!
+//! The *assessment* says whether the cluster accepts writes, and which failures it would survive. *Takeover checks*
+//! test in advance whether a node could become the primary. `page.gauge` adds one value, and `page.labeled` one value
+//! per set of labels.
 
 use super::checks::RequestContext;
 use super::prometheus::{MetricsPage, count, from_bool};
-use super::{Outcome, Verdict, assess};
+use super::{Outcome, Problem, Verdict, assess};
 use crate::SlotStatus;
-use agent_core::cluster::{Cause, EventKind};
+use agent_core::cluster::{Cause, ClusterState, EventKind};
 use agent_core::readiness::CheckOutcome;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,10 +34,10 @@ pub(super) fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
     page.labeled(
         "pgctl_primary_overdue_ratio",
         "Share of the recent window in which a voter's probe of the primary was overdue.",
-        shares.map(|(node, overdue, window)| {
+        shares.map(|share| {
             (
-                vec![("observer", state.name_of(node))],
-                count(overdue) / count(window),
+                vec![("observer", state.name_of(share.observer))],
+                count(share.overdue_ms) / count(share.window_ms),
             )
         }),
     );
@@ -51,8 +55,13 @@ pub(super) fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
             )
         }),
     );
+    problems(page, state, &assessment.problems);
+    last_failover(page, state);
+}
+
+fn problems(page: &mut MetricsPage, state: &ClusterState, problems: &[Problem]) {
     // Several problems can have the same labels, and a series must not appear twice.
-    let problems = assessment.problems.iter().map(|problem| {
+    let problems = problems.iter().map(|problem| {
         let member = problem.node.map(|node| state.name_of(node));
         vec![
             ("problem", problem.id.clone()),
@@ -67,6 +76,9 @@ pub(super) fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
             .into_iter()
             .map(|labels| (labels, 1.0)),
     );
+}
+
+fn last_failover(page: &mut MetricsPage, state: &ClusterState) {
     // With a renewal, the same node has become primary again after its server failed.
     let is_failover = |cause| matches!(cause, Cause::Failover | Cause::ManualFailover | Cause::Renewal);
     if let Some(record) = state.history.iter().rfind(|record| is_failover(record.cause)) {

@@ -247,26 +247,31 @@ impl<'a> RequestContext<'a> {
     /// Returns the standby's last streaming state, if it may still serve readers although it has stopped streaming.
     /// That lasts for `READER_GRACE`, and only while a change of primary can explain the interruption.
     fn reader_grace(&self) -> Option<Streaming> {
-        let state = &self.snapshot.state;
         // `last_known` keeps results of earlier probes: here the time, epoch and upstream end of WAL when this standby
         // last streamed.
         let last_streaming = self.snapshot.last_known.streaming?;
-        let report = state
-            .holder
-            .and_then(|holder| self.snapshot.view.reports.get(&holder));
-        // If the primary of the same epoch reported that it serves clients more than `max_age` after streaming stopped,
-        // the fault is this standby's. `report.holder` is the state of the lease, as the primary reported it.
-        let same_primary_serves = report.is_some_and(|(reported_at, report)| {
-            reported_at.since(last_streaming.at) > self.max_age()
-                && report
-                    .holder
-                    .is_some_and(|lease| lease.epoch == last_streaming.epoch && lease.client_gate_open)
-                && self.reported_primary_lsn().is_some()
-        });
-        // A standby that is cut off from the agents too cannot know that the primary has stopped.
         let stopped_for = self.now.mono.since(last_streaming.at);
+        // A standby that is cut off from the agents too cannot know that the primary has stopped.
         let is_isolated = stopped_for > self.max_age() && !self.evidence().reaches_majority();
-        (!same_primary_serves && !is_isolated && stopped_for <= READER_GRACE).then_some(last_streaming)
+        let is_own_fault = is_isolated || self.same_primary_serves(last_streaming);
+        (!is_own_fault && stopped_for <= READER_GRACE).then_some(last_streaming)
+    }
+
+    /// Returns whether the primary of the same epoch has reported that it serves clients, more than `max_age` after
+    /// this standby stopped streaming.
+    fn same_primary_serves(&self, last_streaming: Streaming) -> bool {
+        let holder = self.snapshot.state.holder;
+        let Some((reported_at, report)) = holder.and_then(|holder| self.snapshot.view.reports.get(&holder))
+        else {
+            return false;
+        };
+        let is_later = reported_at.since(last_streaming.at) > self.max_age();
+        // `report.holder` is the state of the lease, as the primary reported it.
+        let serves_same_epoch = report
+            .holder
+            .is_some_and(|lease| lease.epoch == last_streaming.epoch && lease.client_gate_open);
+        let runs_as_primary = self.reported_primary_lsn().is_some();
+        is_later && serves_same_epoch && runs_as_primary
     }
 
     /// Checks that the standby is streaming, or is still within `READER_GRACE`.

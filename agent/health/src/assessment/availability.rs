@@ -3,6 +3,14 @@
 //! It does if the lease is valid, the lease holder's server is seen to serve as a primary, the other voters can use it,
 //! and enough standbys can confirm its commits. Each function returns the first of these that is missing: as a critical
 //! problem if there is evidence against it, and as an unknown one otherwise.
+//!
+//! Terms:
+//!
+//! * The *lease* is a node's time-limited permission to be the primary in one *epoch*, a numbered period with at most
+//!   one primary. `state.holder` is the node that was granted the current epoch, and `report.holder` is the state of
+//!   the lease as that node has reported it.
+//! * The primary's *client gate* opens once its synchronous standbys have acknowledged a write of its epoch.
+//! * The *synchronous rule* makes each commit wait for `k` of its `members`.
 
 use super::evidence::{REPORT_DELAY, describe_server};
 use super::{Answer, Evidence, Problem, Severity, service};
@@ -10,11 +18,12 @@ use agent_core::catalog::problem;
 use agent_core::cluster::{SwitchoverPhase, SyncMode};
 use agent_core::ids::NodeId;
 use agent_core::probe_results::ProbeResults;
-use agent_core::view::{PrimaryView, Server, ServerPhase};
+use agent_core::view::{NodeReport, PrimaryView, Server, ServerPhase};
 use std::time::Duration;
 
 type Available = Result<(), Problem>;
 
+/// Returns the problem that keeps the cluster from accepting writes, or a standby cluster from replicating.
 pub(super) fn check(evidence: &Evidence<'_>) -> Available {
     // A valid lease on this node is itself the support of a majority, even while Raft has no leader.
     let holds_lease = evidence.state.holder == Some(evidence.me) && lease(evidence, evidence.me).is_ok();
@@ -57,6 +66,7 @@ pub(super) fn unknown(summary: impl Into<String>) -> Problem {
 
 /// Checks that the standby leader streams. The other nodes stream from it even while it is cut off from the source.
 fn follows_source(evidence: &Evidence<'_>) -> Available {
+    // In a standby cluster, `creator` names the standby leader.
     match evidence.state.creator.map(|leader| evidence.streams(leader)) {
         Some(Answer::Yes) => Ok(()),
         Some(Answer::Unknown) => Err(unknown("the standby leader's server has not been observed")),
@@ -76,6 +86,8 @@ fn accepts_writes(evidence: &Evidence<'_>) -> Available {
         .holder
         .ok_or_else(|| outage("the cluster has no primary yet"))?;
     no_procedure_blocks_writes(evidence)?;
+    // A failure in the holder's own report takes precedence if it is certain. Otherwise the probes of the other voters
+    // may turn an unknown answer into an outage, so they are judged first.
     let own_view = lease(evidence, holder).and_then(|()| serves(evidence, holder));
     let is_known_outage = matches!(&own_view, Err(problem) if problem.severity == Severity::Critical);
     if !is_known_outage {
@@ -116,36 +128,50 @@ fn lease(evidence: &Evidence<'_>, holder: NodeId) -> Available {
     else {
         return Err(silent_holder(evidence, &name));
     };
-    let phase = report.pg.as_ref().and_then(|pg| pg.server.phase());
-    let rejects_agent = phase == Some(ServerPhase::RefusingAgent);
-    match report.holder.filter(|lease| lease.epoch == evidence.state.epoch) {
-        None => Err(unknown(format!(
+    let Some(lease) = report.holder.filter(|lease| lease.epoch == evidence.state.epoch) else {
+        return Err(unknown(format!(
             "{name} has not reported since it was chosen as primary"
-        ))),
-        Some(lease) if lease.fenced.is_some() => Err(outage(format!(
+        )));
+    };
+    if lease.fenced.is_some() {
+        return Err(outage(format!(
             "primary {name} has stopped, and no node has taken over yet"
-        ))),
-        Some(lease) if lease.left.is_zero() => Err(outage(format!("primary {name} has no valid lease"))),
-        // A restarted agent needs a login to confirm the primary again. Direct clients do not wait for that.
-        Some(lease) if !lease.client_gate_open && rejects_agent && evidence.state.promotion.is_some() => {
-            Err(unknown(format!(
-                "PostgreSQL on primary {name} is rejecting the agent's connections"
-            )))
-        }
-        Some(lease) if !lease.client_gate_open => Err(with_missing_standbys(
-            evidence,
-            outage(format!("primary {name} is not accepting writes yet")),
-        )),
-        // With the fastest timing profiles, a lease can be shorter than the normal delay of a report.
-        Some(lease) if *age >= lease.left.max(REPORT_DELAY) => Err(unknown(format!(
-            "primary {name} has not reported a renewal of its lease"
-        ))),
-        Some(_) => Ok(()),
+        )));
     }
+    if lease.left.is_zero() {
+        return Err(outage(format!("primary {name} has no valid lease")));
+    }
+    if !lease.client_gate_open {
+        return Err(closed_client_gate(evidence, report, &name));
+    }
+    // With the fastest timing profiles, a lease can be shorter than the normal delay of a report.
+    if *age >= lease.left.max(REPORT_DELAY) {
+        return Err(unknown(format!(
+            "primary {name} has not reported a renewal of its lease"
+        )));
+    }
+    Ok(())
 }
 
-/// Judges a lease holder that sends no reports. Renewals travel separately, so the lease has ended only if a majority
-/// of the voters is no longer bound by one.
+/// Judges a lease holder whose `report` shows a valid lease and a closed client gate.
+fn closed_client_gate(evidence: &Evidence<'_>, report: &NodeReport, name: &str) -> Problem {
+    let phase = report.pg.as_ref().and_then(|pg| pg.server.phase());
+    let rejects_agent = phase == Some(ServerPhase::RefusingAgent);
+    let has_accepted_writes = evidence.state.promotion.is_some();
+    // A restarted agent needs a login to confirm the primary again. Direct clients do not wait for that.
+    if rejects_agent && has_accepted_writes {
+        return unknown(format!(
+            "PostgreSQL on primary {name} is rejecting the agent's connections"
+        ));
+    }
+    with_missing_standbys(
+        evidence,
+        outage(format!("primary {name} is not accepting writes yet")),
+    )
+}
+
+/// Judges a lease holder that sends no reports. Renewals travel separately, and each one *binds* a voter not to support
+/// another primary for a time. So the lease has ended only if a majority of the voters is no longer bound.
 fn silent_holder(evidence: &Evidence<'_>, name: &str) -> Problem {
     let mut unbound = evidence.responding();
     unbound.retain(|node| {
@@ -176,13 +202,17 @@ fn serves<'a>(evidence: &Evidence<'a>, holder: NodeId) -> Result<Option<&'a Prim
         .filter(|_| !evidence.observation_is_outdated(holder));
     let pg = pg.ok_or_else(unobserved)?;
     let described = format!("PostgreSQL on primary {name} is {}", describe_server(&pg.server));
-    match &pg.server {
-        _ if pg.probes.unavailable_ms() >= evidence.state.settings.hang_after_ms => Err(outage(format!(
+    if pg.probes.unavailable_ms() >= evidence.state.settings.hang_after_ms {
+        return Err(outage(format!(
             "PostgreSQL on primary {name} is serving no clients"
-        ))),
-        _ if pg.probes.stopped_for_wraparound => Err(outage(format!(
+        )));
+    }
+    if pg.probes.stopped_for_wraparound {
+        return Err(outage(format!(
             "primary {name} rejects writes to prevent transaction ID wraparound"
-        ))),
+        )));
+    }
+    match &pg.server {
         // The observation is from before the promotion.
         Server::Standby(_) => Err(unobserved()),
         Server::Primary(primary) if primary.position.timeline < evidence.state.timeline => Err(unobserved()),
@@ -208,7 +238,8 @@ fn serves<'a>(evidence: &Evidence<'a>, holder: NodeId) -> Result<Option<&'a Prim
 /// Returns whether the probes show that a server works although the agent could not query its status.
 fn shows_service(probes: &ProbeResults, max_age: Duration) -> bool {
     let is_recent = |ms_ago: Option<u64>| ms_ago.is_some_and(|ms| Duration::from_millis(ms) <= max_age);
-    // `connections` is the result of a query, so it tells an answered probe from one that has never run.
+    // `kept` is the probe on a persistent session. `connections` is the result of its query, so it tells an answered
+    // probe from one that has never run.
     let answers = probes.connections.is_some() && !probes.kept.is_late();
     !probes.postmaster.is_late()
         && (answers || is_recent(probes.client_served_ms_ago) || is_recent(probes.wal_advanced_ms_ago))
@@ -240,6 +271,8 @@ fn commits_are_confirmed(evidence: &Evidence<'_>, primary: Option<&PrimaryView>)
     }
 }
 
+/// Returns whether `standby` can confirm commits. Without `primary`, the primary's status, only the standby's own
+/// report counts.
 fn confirms_commits(evidence: &Evidence<'_>, primary: Option<&PrimaryView>, standby: NodeId) -> Answer {
     let streams = evidence.streams(standby);
     let Some(primary) = primary else {

@@ -1,4 +1,8 @@
 //! Determines what the backups can restore, and their problems.
+//!
+//! The primary's agent periodically lists the contents of the repositories, and includes that *listing* in its
+//! `ArchiveReport`. A new primary has no listing at first, so the former primary's is *inherited* for a while.
+//! `holder_report` is the current primary's latest report.
 
 use super::{Evidence, Problem, Severity};
 use agent_core::catalog::problem;
@@ -47,24 +51,26 @@ fn has_listing(archive: &ArchiveReport) -> bool {
 }
 
 /// Returns the primary's report, once it has listed the repositories.
-fn listed<'a>(evidence: &Evidence<'a>) -> Option<&'a ArchiveReport> {
+fn primary_listing<'a>(evidence: &Evidence<'a>) -> Option<&'a ArchiveReport> {
     let archive = evidence.holder_report()?.archive.as_ref();
     archive.filter(|archive| has_listing(archive))
 }
 
 /// Returns the newest listing of any node, if it is recent and the primary has not finished or failed one of its own.
-fn inherited<'a>(evidence: &Evidence<'a>) -> Option<&'a ArchiveReport> {
+fn inherited_listing<'a>(evidence: &Evidence<'a>) -> Option<&'a ArchiveReport> {
     let own = evidence.holder_report()?.archive.as_ref()?;
     let listings = evidence.reports.values().filter_map(|(report_age, report)| {
         let archive = report.archive.as_ref()?;
         Some((report_age.as_secs() + archive.listing_age_s?, archive))
     });
     let (age_s, newest) = listings.min_by_key(|(age_s, _)| *age_s)?;
-    (!has_listing(own) && !own.search_failed && age_s < INHERITED_LISTING_S).then_some(newest)
+    let primary_has_tried = has_listing(own) || own.search_failed;
+    (!primary_has_tried && age_s < INHERITED_LISTING_S).then_some(newest)
 }
 
+/// Returns what the backups can restore, from the primary's listing or else from the latest one of any node.
 pub(super) fn known(evidence: &Evidence<'_>) -> Backups {
-    if let Some(archive) = listed(evidence) {
+    if let Some(archive) = primary_listing(evidence) {
         return archive
             .recoverable
             .clone()
@@ -84,6 +90,7 @@ pub(super) fn known(evidence: &Evidence<'_>) -> Backups {
     }
 }
 
+/// Returns the problems of the repositories, of the scheduled jobs, and of the data comparisons.
 pub(super) fn problems(evidence: &Evidence<'_>) -> Vec<Problem> {
     let mut problems = of_primary_report(evidence);
     for (kind, entry) in [
@@ -103,6 +110,7 @@ pub(super) fn problems(evidence: &Evidence<'_>) -> Vec<Problem> {
     problems
 }
 
+/// Returns the problems in the primary's listing, or reports that there is no listing.
 fn of_primary_report(evidence: &Evidence<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
     let primary = evidence
@@ -111,13 +119,15 @@ fn of_primary_report(evidence: &Evidence<'_>) -> Vec<Problem> {
     let Some(archive) = primary.and_then(|report| report.archive.as_ref()) else {
         return problems;
     };
-    let inherited = inherited(evidence);
+    let inherited = inherited_listing(evidence);
     let listing = inherited.unwrap_or(archive);
     // The last listing's problems remain while the next one fails.
     if has_listing(listing) || listing.listed_at.is_some() {
         problems.extend(of_repositories(evidence, listing));
     }
-    if inherited.is_none() && !has_listing(archive) && archive.repository_errors.is_empty() {
+    let lacks_listing = inherited.is_none() && !has_listing(archive);
+    // A repository error explains a missing listing, and is reported as a problem of the node.
+    if lacks_listing && archive.repository_errors.is_empty() {
         problems.push(Problem::new(problem::BACKUPS_UNKNOWN).with_severity(Severity::Unknown));
     }
     if archive.withholds_secrets {
@@ -134,18 +144,20 @@ fn last_failure<'a>(evidence: &Evidence<'a>, kind: JobKind) -> Option<&'a String
     let last = records.rfind(|it| it.kind == kind && it.outcome != JobOutcome::Skipped)?;
     // Without a schedule, no later run could clear a failure.
     let is_repeated = kind == JobKind::Backup || !kind.schedule(&state.settings).is_empty();
+    // `Alarm` means that the job completed, but found a problem.
     let is_problem = last.outcome == JobOutcome::Alarm || (last.outcome != JobOutcome::Done && is_repeated);
     is_problem.then_some(&last.text)
 }
 
 fn known_damage<'a>(evidence: &Evidence<'a>) -> Option<&'a String> {
     let own = evidence.holder_report()?.archive.as_ref();
-    inherited(evidence).or(own)?.damaged_objects.as_ref()
+    inherited_listing(evidence).or(own)?.damaged_objects.as_ref()
 }
 
 fn of_repositories(evidence: &Evidence<'_>, archive: &ArchiveReport) -> Vec<Problem> {
     let mut problems = Vec::new();
-    if archive.missing_segments > Some(0) || archive.had_gaps {
+    // Unlike `missing_segments`, `had_gaps` outlasts a change of primary.
+    if archive.missing_segments.is_some_and(|count| count > 0) || archive.had_gaps {
         problems.push(Problem::new(problem::ARCHIVE_GAPS));
     }
     if is_overdue(evidence, archive) == Some(true) {
@@ -177,14 +189,18 @@ fn unreliable_backup_remedy(evidence: &Evidence<'_>, archive: &ArchiveReport) ->
     problem::BACKUP_UNRELIABLE.hint(&evidence.names(intact.or(state.holder)))
 }
 
-/// Returns whether the newest backup is two days old. With a schedule, the next one must also be a day late.
+/// Returns whether the newest backup was two days old at the time of the listing. With a schedule, the next one must
+/// also be a day late. `None` without a backup or a listing.
 fn is_overdue(evidence: &Evidence<'_>, archive: &ArchiveReport) -> Option<bool> {
-    let newest = archive.recoverable.as_ref()?.backups.last()?.0;
+    let newest_ms = archive.recoverable.as_ref()?.backups.last()?.0;
     let schedule = Schedule::parse(&evidence.state.settings.backup_schedule)
         .ok()
         .flatten();
-    let due = schedule.and_then(|it| it.next_after(newest)).unwrap_or(newest);
-    Some(archive.listed_at?.0 > (newest + DAY_MS).max(due) + DAY_MS)
+    let scheduled_ms = schedule
+        .and_then(|it| it.next_after(newest_ms))
+        .unwrap_or(newest_ms);
+    let due_ms = scheduled_ms.max(newest_ms + DAY_MS);
+    Some(archive.listed_at?.0 > due_ms + DAY_MS)
 }
 
 /// Reports the backups and standbys that differ from the primary. Only the cause names tables.

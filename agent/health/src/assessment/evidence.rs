@@ -1,6 +1,10 @@
 //! The inputs of an assessment, and the facts about single nodes that follow from them.
 //!
 //! An outdated report is evidence of nothing. It is kept only to describe what a silent node last was.
+//!
+//! Each agent periodically sends a *report* of its node. The *lease* is a node's time-limited permission to be the
+//! primary. `state.holder` is the node that has it, and `report.holder` is the state of the lease as that node has
+//! reported it.
 
 use super::{Answer, Problem};
 use crate::PROBE_MAX_AGE;
@@ -94,17 +98,27 @@ impl<'a> Evidence<'a> {
     /// Returns whether a voter receives none of the renewals that keep the primary's lease valid. They travel by UDP,
     /// so its reports can arrive all the same.
     pub(super) fn misses_renewals(&self, node: NodeId) -> bool {
-        let lease = self.holder_report().and_then(|report| report.holder);
-        let is_renewed = lease.is_some_and(|lease| {
-            lease.epoch == self.state.epoch && lease.client_gate_open && !lease.left.is_zero()
-        });
         let is_voter = self.state.holder != Some(node) && self.state.voters.all().contains(&node);
-        let silence = self.report(node).and_then(|report| {
-            let uptime = report.uptime_s.map(Duration::from_secs);
-            report.voter.silent_for.or(uptime)
-        });
         // The margin lets the holder's lease expire first if the holder is the one that has stopped.
-        is_renewed && is_voter && silence > Some(self.max_age() + REPORT_DELAY)
+        let limit = self.max_age() + REPORT_DELAY;
+        self.lease_is_being_renewed()
+            && is_voter
+            && self.time_without_renewal(node).is_some_and(|time| time > limit)
+    }
+
+    /// Returns whether the primary accepts writes under a lease that has not expired.
+    fn lease_is_being_renewed(&self) -> bool {
+        let lease = self.holder_report().and_then(|report| report.holder);
+        lease.is_some_and(|lease| {
+            lease.epoch == self.state.epoch && lease.client_gate_open && !lease.left.is_zero()
+        })
+    }
+
+    /// Returns the time since the node last received a renewal, or its agent's uptime if it has received none.
+    fn time_without_renewal(&self, node: NodeId) -> Option<Duration> {
+        let report = self.report(node)?;
+        let uptime = report.uptime_s.map(Duration::from_secs);
+        report.voter.silent_for.or(uptime)
     }
 
     /// Returns the members that have a fresh report.
@@ -175,7 +189,8 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// Returns whether the node passes one takeover check. A check without a result is unknown.
+    /// Returns whether the node passes one of the checks that test whether it could take over as the primary. A check
+    /// without a result is unknown.
     pub(super) fn passes(&self, node: NodeId, check: Check) -> Answer {
         let readiness = self.report(node).and_then(|report| report.readiness.as_ref());
         let results = readiness.into_iter().flat_map(|readiness| &readiness.results);

@@ -136,16 +136,15 @@ pub fn assess(evidence: &Evidence<'_>) -> Assessment {
             losses.extend(survival::site_losses(evidence));
         }
     } else {
-        problems.extend((available == Answer::Yes).then(|| availability::no_majority(evidence)));
+        // Only this node's own lease can show availability here. Otherwise the outage already names the missing
+        // majority.
+        if available == Answer::Yes {
+            problems.push(availability::no_majority(evidence));
+        }
         problems.extend(problems::of_own_node(evidence));
     }
     problems.sort_by_key(|problem| problem.severity);
-    let verdict = match (available, problems.first().map(|problem| problem.severity)) {
-        (Answer::No, _) => Verdict::Unavailable,
-        (Answer::Unknown, _) | (Answer::Yes, Some(Severity::Unknown)) => Verdict::Unknown,
-        (Answer::Yes, Some(Severity::Critical | Severity::Warning)) => Verdict::Degraded,
-        (Answer::Yes, None) => Verdict::Safe,
-    };
+    let verdict = verdict(available, problems.first().map(|problem| problem.severity));
     let last_drill = evidence.state.jobs.last_done.get(&JobKind::Drill);
     Assessment {
         verdict,
@@ -155,6 +154,16 @@ pub fn assess(evidence: &Evidence<'_>) -> Assessment {
         backups: backups::known(evidence),
         last_drill: last_drill.map(|record| record.ended),
         slots: slots::find(evidence),
+    }
+}
+
+/// `worst` is the severity of the most severe problem, if there is one.
+fn verdict(available: Answer, worst: Option<Severity>) -> Verdict {
+    match (available, worst) {
+        (Answer::No, _) => Verdict::Unavailable,
+        (Answer::Unknown, _) | (Answer::Yes, Some(Severity::Unknown)) => Verdict::Unknown,
+        (Answer::Yes, Some(Severity::Critical | Severity::Warning)) => Verdict::Degraded,
+        (Answer::Yes, None) => Verdict::Safe,
     }
 }
 

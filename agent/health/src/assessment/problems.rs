@@ -2,6 +2,14 @@
 //!
 //! Every check that a node reports as blocked is a problem unless it is listed in [`HARMLESS_CHECKS`], so that a new
 //! check, or one of a newer agent, cannot go unnoticed.
+//!
+//! Each agent's report has two kinds of checks:
+//!
+//! * `explain` has the conditions that `pgctl explain` shows. Each is a `Reason`, which is *blocked* unless it is
+//!   `open`. Its `found` is the cause, and its `next` is the remedy.
+//! * `readiness` has the *takeover checks*, which test in advance whether the node could become the primary.
+//!
+//! An `Entry` is the catalog's description of one kind of problem. `state.holder` is the primary.
 
 use super::availability::standby_remedy;
 use super::evidence::describe_server;
@@ -82,10 +90,12 @@ impl NodeProblems<'_> {
         self.evidence.problem(self.report.node, entry).with_cause(cause)
     }
 
-    /// Adds a problem, or adds its cause to an earlier one with the same summary and remedy.
+    /// Adds a problem, or adds its cause to an earlier one with the same summary. Problems with the same ID stay
+    /// separate if their remedies differ.
     fn push(&mut self, problem: Problem) {
         let is_same = |it: &&mut Problem| {
-            it.summary == problem.summary && (it.remedy == problem.remedy || it.id != problem.id)
+            let needs_other_remedy = it.id == problem.id && it.remedy != problem.remedy;
+            it.summary == problem.summary && !needs_other_remedy
         };
         match self.found.iter_mut().find(is_same) {
             Some(earlier) if earlier.cause.contains(&problem.cause) => {}
@@ -136,6 +146,7 @@ impl NodeProblems<'_> {
     /// Reports the node's blocked checks, and a standby that is not streaming.
     fn blocked_checks(&mut self) {
         let report = self.report;
+        // The blocked checks for which the catalog has no problem. They can explain why a standby is not streaming.
         let mut others = Vec::new();
         for reason in report.explain.iter().filter(|it| is_problem(report, it)) {
             match catalog::node_problems().find(|entry| entry.id == reason.id) {
@@ -256,6 +267,7 @@ impl NodeProblems<'_> {
                 &format!("{error}; files waiting: {}", archive.ready),
             );
         }
+        // A failing command already explains the delay, unless the agent has an archiving error of its own.
         let is_explained = archive.command_error.is_some() && archive.archiving_error.is_none();
         if !is_explained {
             self.archiving_delay(archive);
@@ -275,6 +287,7 @@ impl NodeProblems<'_> {
         }
     }
 
+    /// Reports WAL that has waited too long to be archived. The limit is lower after an error.
     fn archiving_delay(&mut self, archive: &ArchiveReport) {
         let (limit, cause) = match &archive.archiving_error {
             Some(error) => (FAILING_ARCHIVER_DELAY, error.as_str()),
@@ -371,7 +384,8 @@ fn failing_majority(evidence: &Evidence<'_>) -> Option<Problem> {
     let responding = evidence.responding();
     let mut failing = responding.clone();
     failing.retain(|node| evidence.passes(*node, Check::StateVolume) == Answer::No);
-    let is_at_risk = !failing.is_empty() && !evidence.state.voters.is_majority(&(&responding - &failing));
+    let healthy = &responding - &failing;
+    let is_at_risk = !failing.is_empty() && !evidence.state.voters.is_majority(&healthy);
     let problem = Problem::new(problem::MAJORITY_AT_RISK).with_severity(Severity::Critical);
     is_at_risk.then(|| problem.followed_by(&format!(" {}", evidence.names(failing))))
 }
@@ -384,6 +398,7 @@ fn reduced_protection(evidence: &Evidence<'_>) -> Vec<Problem> {
         problems.push(Problem::new(problem::PAUSED).with_cause(&pause.reason));
     }
     let is_synchronous = state.settings.sync_mode != SyncMode::Async && !state.is_standby_cluster();
+    // `k` is the number of standbys that each commit waits for.
     let is_reduced = state
         .sync_rule()
         .is_some_and(|it| it.k < state.required_standbys());

@@ -1,4 +1,11 @@
-//! Describes what the other voters have measured of the primary's service.
+//! Finds the problems of a primary that is slow or unreachable for other machines.
+//!
+//! Every other voter is an *observer*: it probes the primary as a client would, and reports in a `ServiceReport` for
+//! how much of a recent time *window* a response was overdue. When it has *doubts*, it also probes a standby as a
+//! *control*. If the control works, the observer's own machine and network are not the cause.
+//!
+//! `holder` is the primary, which holds the lease. The verdict that can cause a failover comes from
+//! `agent_core::service::judge`.
 
 use super::availability::{outage, unknown};
 use super::{Evidence, Problem, Severity};
@@ -8,6 +15,19 @@ use agent_core::probe_results::ProbeResults;
 use agent_core::service::{Service, ServiceReport, applications_commit, judge, majority_finds, measurements};
 use agent_core::view::NodeReport;
 
+/// An observer counts as failing once its probe has been unanswered for a third of the window.
+const FAILING_WINDOW_DIVISOR: u64 = 3;
+/// An observer finds the primary slow if responses were overdue for a fifth of the window.
+const SLOW_WINDOW_DIVISOR: u64 = 5;
+
+/// For how much of the window one observer's probe was overdue.
+pub(crate) struct OverdueShare {
+    pub observer: NodeId,
+    pub overdue_ms: u64,
+    pub window_ms: u64,
+}
+
+/// Returns the reports that are not outdated.
 fn reports<'a>(evidence: &Evidence<'a>) -> Vec<&'a NodeReport> {
     let nodes = evidence.responding().into_iter();
     nodes.filter_map(|node| evidence.report(node)).collect()
@@ -17,12 +37,16 @@ fn seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
 }
 
-/// Returns each observer with the time for which its probe was overdue, and the window, in milliseconds.
-pub(crate) fn overdue_shares(evidence: &Evidence<'_>) -> Vec<(NodeId, u64, u64)> {
+/// Returns the share of each observer whose probe the primary does not reject.
+pub(crate) fn overdue_shares(evidence: &Evidence<'_>) -> Vec<OverdueShare> {
     let (reports, window_ms) = (reports(evidence), evidence.state.settings.service_window_ms());
     let measured = measurements(evidence.state, &reports).filter(|(_, service)| service.rejection.is_none());
     measured
-        .map(|(node, service)| (node, service.overdue_ms, window_ms))
+        .map(|(node, service)| OverdueShare {
+            observer: node,
+            overdue_ms: service.overdue_ms,
+            window_ms,
+        })
         .collect()
 }
 
@@ -63,11 +87,14 @@ pub(super) fn check(evidence: &Evidence<'_>, holder: NodeId) -> Result<(), Probl
     Err(problem.with_cause(describe(evidence, &reports)))
 }
 
+/// Returns whether there are observers, and each gets responses from its control but none from the primary.
 fn all_observers_fail(evidence: &Evidence<'_>, reports: &[&NodeReport]) -> bool {
     let window_ms = evidence.state.settings.service_window_ms();
     let mut observers = measurements(evidence.state, reports).peekable();
     observers.peek().is_some()
-        && observers.all(|(_, service)| service.probe.silent_ms >= window_ms / 3 && service.control_works)
+        && observers.all(|(_, service)| {
+            service.probe.silent_ms >= window_ms / FAILING_WINDOW_DIVISOR && service.control_works
+        })
 }
 
 /// Returns the problem of a primary that serves, but slowly or only some clients, or that cannot be measured.
@@ -76,14 +103,16 @@ pub(super) fn problem(evidence: &Evidence<'_>) -> Option<Problem> {
     slow_primary(evidence, holder).or_else(|| unmeasured_primary(evidence, holder))
 }
 
+/// Reports a primary that its own agent or a majority of the voters finds slow, unless [`check`] reports it as failing.
 fn slow_primary(evidence: &Evidence<'_>, holder: NodeId) -> Option<Problem> {
     let reports = reports(evidence);
     let probes = evidence.pg(holder).map(|pg| &pg.probes);
     let window_ms = evidence.state.settings.service_window_ms();
     let is_slow_remotely = majority_finds(evidence.state, &reports, |service| {
-        service.has_doubts && service.control_works && service.overdue_ms >= window_ms / 5
+        service.has_doubts && service.control_works && service.overdue_ms >= window_ms / SLOW_WINDOW_DIVISOR
     });
-    // A slow volume that neither commits nor logins wait for does not slow the clients.
+    // `fresh` is the probe that opens a new session. A slow volume that neither commits nor logins wait for does not
+    // slow the clients.
     let is_slow_locally = probes.is_some_and(|it| it.commit.slow_ms.is_some() || it.fresh.slow_ms.is_some());
     let is_slow = is_slow_locally || is_slow_remotely;
     if !is_slow || check(evidence, holder).is_err() {

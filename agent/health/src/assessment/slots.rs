@@ -1,4 +1,7 @@
 //! Determines which replication slots would survive a failover.
+//!
+//! A logical slot survives only if the promoted standby has a usable *copy* of it. The *synchronous rule* makes each
+//! commit wait for `k` of the standbys in `members`. `holder` is the primary, which holds the lease.
 
 use super::{Answer, Evidence};
 use agent_core::cluster::{SyncMode, SyncRule};
@@ -74,6 +77,8 @@ impl Servers<'_> {
         rule.filter(|rule| rule.k > 0 && !rule.members.is_empty())
     }
 
+    /// Returns whether a failover slot sends only commits that the synchronous standbys have. That is not certain while
+    /// the rule is being changed, or an earlier rule is still needed.
     fn failover_slots_wait_for_standbys(&self) -> bool {
         let state = self.evidence.state;
         self.effective_sync_rule().is_some()
@@ -96,6 +101,7 @@ impl Servers<'_> {
             .collect()
     }
 
+    /// Returns why a failover could lose `slot`, or `None` if every standby that needs a copy has one.
     fn risk(&self, slot: &str) -> Option<String> {
         let mut successors = self.standbys.clone();
         successors.retain(|node| self.needs_copy(*node));
@@ -122,6 +128,8 @@ impl Servers<'_> {
         missing.get(slot).map(ToString::to_string)
     }
 
+    /// Returns the slots that a consumer has created on the standby `node`: those that the primary lacks, and those
+    /// whose name prevents a copy of the primary's slot.
     fn standby_only_slots(&self, node: NodeId) -> Vec<SlotStatus> {
         let Some(standby) = observed(self.evidence, node) else {
             return Vec::new();

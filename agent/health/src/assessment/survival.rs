@@ -10,6 +10,14 @@
 //! | State volume, configuration, data directory | The loss of the primary, if that standby must pledge |
 //! | Fencing, with `stonith = required` | The loss of the primary, because any node may have to power it off |
 //! | Any check | The loss of the primary, if that node would have to take over |
+//!
+//! Terms:
+//!
+//! * *Takeover checks* test in advance whether a node could become the primary.
+//! * The *state volume* holds the agent's state directory, with its Raft log.
+//! * The *lease* is the primary's time-limited permission to accept writes. A majority of the voters renews it, and
+//!   `state.holder` is the node that has it.
+//! * Before a failover, nodes *pledge*: they durably commit to no longer support the old primary.
 
 use super::{Answer, Evidence, Loss, Outcome, Problem, Severity};
 use agent_core::catalog::problem;
@@ -97,8 +105,14 @@ pub(super) fn after_losing(evidence: &Evidence<'_>, lost: &BTreeSet<NodeId>) -> 
         false => remaining.commits(),
     };
     // Of equally bad predictions, the earliest is the most fundamental.
-    let worse = |later: Prediction, earlier: Prediction| if earlier.0 >= later.0 { earlier } else { later };
-    predictions.into_iter().rfold(service, worse)
+    let outcome_of = |(outcome, _): &Prediction| *outcome;
+    let mut worst = service;
+    for earlier in predictions.into_iter().rev() {
+        if outcome_of(&earlier) >= outcome_of(&worst) {
+            worst = earlier;
+        }
+    }
+    worst
 }
 
 /// The responding nodes that remain after a loss.
@@ -119,6 +133,7 @@ impl Remaining<'_> {
         self.nodes.iter().copied().filter(|node| test(*node)).collect()
     }
 
+    /// Returns the remaining nodes for which `check` has the result `answer`.
     fn answering(&self, check: Check, answer: Answer) -> BTreeSet<NodeId> {
         self.nodes_where(|node| self.evidence.passes(node, check) == answer)
     }
@@ -185,20 +200,24 @@ impl Remaining<'_> {
         Some((outcome, format!("any standby may be promoted, and {why}")))
     }
 
-    /// Requires that the remaining data directories together have every acknowledged commit, by the promotion gate's
-    /// own rule.
+    /// Returns whether the remaining data nodes that satisfy `counts` together have every acknowledged commit. This is
+    /// the rule that a real promotion applies: they must cover each quorum that can have confirmed a commit.
+    fn have_every_commit(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        let evidence = self.evidence;
+        // Below feature level 4, the new primary cannot fetch WAL from another standby.
+        let is_source = |node| evidence.state.level >= 4 || evidence.state.is_auto_promotable(node);
+        let nodes = self.data_nodes().filter(|node| counts(*node) && is_source(*node));
+        let pledged: Pledged = nodes
+            .map(|node| (node, evidence.pg(node).and_then(|pg| pg.data)))
+            .collect();
+        let quorums = Quorum::possible(&evidence.state.sync);
+        quorums.iter().all(|quorum| quorum.covered_by(&pledged))
+    }
+
+    /// Requires that the standbys which can pledge have every acknowledged commit. If they do not, the outcome depends
+    /// on which further standbys would be needed.
     fn every_commit(&self) -> Option<Prediction> {
         let evidence = self.evidence;
-        let is_covered = |counts: &dyn Fn(NodeId) -> bool| {
-            // Below feature level 4, the new primary cannot fetch WAL from another standby.
-            let is_source = |node| evidence.state.level >= 4 || evidence.state.is_auto_promotable(node);
-            let nodes = self.data_nodes().filter(|node| counts(*node) && is_source(*node));
-            let pledged: Pledged = nodes
-                .map(|node| (node, evidence.pg(node).and_then(|pg| pg.data)))
-                .collect();
-            let quorums = Quorum::possible(&evidence.state.sync);
-            quorums.iter().all(|quorum| quorum.covered_by(&pledged))
-        };
         let has_position = |node| evidence.pg(node).is_some_and(|pg| pg.position().is_some());
         let can_pledge = |node| {
             has_position(node)
@@ -206,13 +225,15 @@ impl Remaining<'_> {
                     .iter()
                     .all(|it| evidence.passes(node, *it) != Answer::No)
         };
-        if evidence.state.settings.sync_mode == SyncMode::Async || is_covered(&can_pledge) {
+        if evidence.state.settings.sync_mode == SyncMode::Async || self.have_every_commit(can_pledge) {
             return None;
         }
-        let (outcome, text) = if is_covered(&has_position) {
+        let (outcome, text) = if self.have_every_commit(has_position) {
             let text = "the failover needs a standby whose configuration or directories fail their checks";
             (Outcome::AtRisk, text)
-        } else if is_covered(&|node| has_position(node) || evidence.streams(node) == Answer::Unknown) {
+        } else if self
+            .have_every_commit(|node| has_position(node) || evidence.streams(node) == Answer::Unknown)
+        {
             (Outcome::Unknown, "a synchronous standby has not been observed")
         } else {
             (
@@ -292,6 +313,7 @@ impl Remaining<'_> {
         (outcome, text.to_owned())
     }
 
+    /// Returns whether `node` may be a synchronous standby after the loss.
     fn may_confirm_commits(&self, node: NodeId) -> bool {
         let state = self.evidence.state;
         if state.holder == Some(node) {
