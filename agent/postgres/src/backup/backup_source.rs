@@ -1,8 +1,11 @@
-//! Implements [`BackupSource`] for the local server.
+//! Implements [`BackupSource`] for the local server. Through that trait, the code that writes backups to a repository
+//! reads the server's state, starts a base backup, and has WAL archived. Every failure is reported as one that can be
+//! retried.
 
 use crate::backup::backup_session::ServerBackup;
 use crate::configuration::conf_text::sql_literal;
 use crate::processes::postmaster::set_oom_score;
+use crate::sql::session::Session;
 use crate::{Backups, Instance, PgError};
 use agent_ports::{BackupSession, BackupSource, PortError, RequiredFiles, SourceFacts};
 use futures::future::BoxFuture;
@@ -13,6 +16,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the same file may be the oldest one that waits to be archived.
+const ARCHIVE_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Used to run programs at idle I/O priority.
 const IONICE: &str = "/usr/bin/ionice";
 
@@ -53,13 +58,15 @@ impl Backups<'_> {
         session.value(action, sql, SQL_TIMEOUT).await
     }
 
-    /// Checks the values in effect, which differ from the agent's until a restart, or after `ALTER SYSTEM`.
+    /// Returns whether the server archives WAL with pgctl's command. This checks the values in effect, which differ
+    /// from the agent's until a restart, or after `ALTER SYSTEM`.
     async fn archives_wal(self) -> Result<bool, PgError> {
         let Some(commands) = &self.config.wal_commands else {
             return Ok(false);
         };
-        // Ignore the helper's directory. After an upgrade that moved the programs, the server runs the previous copy
-        // until the next reload, and that copy reaches this agent through the same socket.
+        // `push` is the `archive_command`, which runs the helper `pgctl-wal`. Ignore its directory: after an upgrade
+        // that moved the programs, the server runs the previous copy until the next reload, and that copy reaches this
+        // agent through the same socket.
         let push = commands.push.as_str();
         let push = push.find("/pgctl-wal").map_or(push, |at| &push[at..]);
         let sql = format!(
@@ -103,8 +110,9 @@ impl Backups<'_> {
         Some(format!("relation \"{relation}\" in database \"{database}\""))
     }
 
+    /// Switches to a new WAL segment, and waits until the earlier ones are archived. With `commit`, first commits an
+    /// empty transaction.
     async fn archive_current_wal(self, commit: bool) -> Result<(), PgError> {
-        const TIMEOUT: Duration = Duration::from_secs(20);
         // Recovery to a time ends at the first later commit, which an idle database would not have.
         const COMMIT: &str =
             "BEGIN READ WRITE; SET LOCAL synchronous_commit = local; SELECT pg_current_xact_id(); COMMIT";
@@ -118,29 +126,7 @@ impl Backups<'_> {
         }
         // If another session has switched first, this is the start of a segment, so step back one byte.
         let end = Lsn(self.switch_segment().await?.0.saturating_sub(1));
-        let waiting = format!(
-            "SELECT min(name) FROM pg_ls_archive_statusdir() WHERE name <= pg_walfile_name('{end}') || '.ready' \
-             COLLATE \"C\" AND name LIKE '%.ready'"
-        );
-        // A backlog may take any time, as long as its oldest file keeps changing.
-        let (mut oldest, mut since) = (String::new(), Instant::now());
-        while let Some(name) = session
-            .optional_value::<String>(action, &waiting, SQL_TIMEOUT)
-            .await?
-        {
-            if name != oldest {
-                (oldest, since) = (name, Instant::now());
-            } else if since.elapsed() > TIMEOUT {
-                let file = name.trim_end_matches(".ready");
-                return Err(PgError::Deadline {
-                    action,
-                    after: TIMEOUT,
-                    why: format!("file \"{file}\" is still waiting; see \"pgctl wal status\""),
-                });
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        Ok(())
+        wait_until_archived(&session, action, end).await
     }
 
     async fn switch_segment(self) -> Result<Lsn, PgError> {
@@ -153,6 +139,33 @@ impl Backups<'_> {
         session.execute(action, WAKE_ARCHIVER, SQL_TIMEOUT).await?;
         session.value(action, "SELECT pg_switch_wal()", SQL_TIMEOUT).await
     }
+}
+
+/// Waits until the segment that contains `end`, and every earlier file, is archived.
+async fn wait_until_archived(session: &Session, action: &'static str, end: Lsn) -> Result<(), PgError> {
+    let waiting = format!(
+        "SELECT min(name) FROM pg_ls_archive_statusdir() WHERE name <= pg_walfile_name('{end}') || '.ready' \
+         COLLATE \"C\" AND name LIKE '%.ready'"
+    );
+    // A backlog may take any time, as long as its oldest file keeps changing.
+    let (mut oldest, mut since) = (String::new(), Instant::now());
+    while let Some(name) = session
+        .optional_value::<String>(action, &waiting, SQL_TIMEOUT)
+        .await?
+    {
+        if name != oldest {
+            (oldest, since) = (name, Instant::now());
+        } else if since.elapsed() > ARCHIVE_STALL_TIMEOUT {
+            let file = name.trim_end_matches(".ready");
+            return Err(PgError::Deadline {
+                action,
+                after: ARCHIVE_STALL_TIMEOUT,
+                why: format!("file \"{file}\" is still waiting; see \"pgctl wal status\""),
+            });
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    Ok(())
 }
 
 impl BackupSource for Instance {
@@ -168,6 +181,8 @@ impl BackupSource for Instance {
         Box::pin(async move { self.backups().archives_wal().await.map_err(PortError::retry) })
     }
 
+    /// Returns the segment with the redo position of a standby's last restartpoint, if that is older than the server's
+    /// start.
     fn segment_before_start(&self) -> BoxFuture<'_, Result<Option<String>, PortError>> {
         const SQL: &str = "SELECT CASE WHEN pg_is_in_recovery() AND checkpoint_time <= pg_postmaster_start_time() \
                            THEN redo_wal_file END FROM pg_control_checkpoint()";
@@ -221,6 +236,7 @@ impl BackupSource for Instance {
         self.wal_files().history(timeline).ok()
     }
 
+    /// Returns the system identifier, and whether the server is stopped or stopping.
     fn identity(&self) -> Option<(SystemId, bool)> {
         let control = self.data_directory().control_data().ok().flatten()?;
         let stopping = matches!(

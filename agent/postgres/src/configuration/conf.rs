@@ -3,6 +3,12 @@
 //!
 //! The input is a `ServerConf`, the desired state of the server, such as its upstream and whether it accepts clients.
 //! The include directive is kept as the last line of `postgresql.conf`, so that the agent's settings take precedence.
+//!
+//! Two further files, the *blocks*, make certain connections fail:
+//!
+//! * The *login block* stops logins, including those of superusers, while a major upgrade has moved the clients
+//!   elsewhere.
+//! * The *publisher block* keeps a restored copy of a subscriber from connecting to its publisher.
 
 mod auto_conf;
 mod ineffective;
@@ -68,6 +74,7 @@ impl ConfigFiles<'_> {
         let text = self.render(conf);
         changed |= durable_file::replace_unsynced(&data_dir.join(INCLUDE_FILE), &text, FILE_MODE)?;
         changed |= self.write_include_line()?;
+        // Record what was written, and which of the operator's settings it leaves without effect.
         self.instance.conf_state().remember_conf(conf);
         self.refresh_ineffective_settings();
         Ok(changed)
@@ -116,6 +123,8 @@ impl ConfigFiles<'_> {
     /// Returns all settings whose values the agent decides, including those for TLS and logical slots.
     pub(crate) fn owned_settings(self, conf: &ServerConf) -> Vec<ManagedSetting> {
         let mut control = self.instance.data_directory().control_data().ok().flatten();
+        // A server that recovers a backup keeps limits such as `max_connections` as high as at its previous start,
+        // because it may replay the same WAL again.
         if let Some(control) = control.as_mut().filter(|_| conf.recovery.is_some()) {
             let written = os_account::read(self.config.data_dir.join(INCLUDE_FILE)).unwrap_or_default();
             super::limits::keep_raised_limits(control, &parse_settings(&String::from_utf8_lossy(&written)));
@@ -182,7 +191,7 @@ impl ConfigFiles<'_> {
         Ok(changed)
     }
 
-    /// Writes the agent's block into `pg_hba.conf` and `pg_ident.conf`. Returns whether either file changed.
+    /// Writes the agent's entries into `pg_hba.conf` and `pg_ident.conf`. Returns whether either file changed.
     pub(crate) fn write_hba_files(self, conf: &ServerConf) -> Result<bool, PgError> {
         let (data_dir, account) = (&self.config.data_dir, self.instance.account());
         let rollout_role = self.config.rollout_role.as_deref();
@@ -197,33 +206,29 @@ impl ConfigFiles<'_> {
         let preview_role = old_server.and_then(|old_server| old_server.preview_role.as_deref());
         let mut operator_entries = operator_settings.hba;
         operator_entries.retain(|line| !self.rejected.has_hba_entry(line));
-        let mut changed = false;
-        for (name, block) in [
-            (
-                "pg_hba.conf",
-                hba::hba_entries(
-                    &self.instance.credentials(),
-                    superuser,
-                    rollout_role,
-                    preview_role,
-                    &operator_entries,
-                ),
-            ),
-            (
-                "pg_ident.conf",
-                hba::ident_entries(&account.name, superuser, rollout_role, &operator_settings.ident),
-            ),
-        ] {
-            let path = data_dir.join(name);
-            let content = match os_account::read(&path) {
-                Ok(content) => content,
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
-                Err(error) => return Err(PgError::file("read", &path)(error)),
-            };
-            changed |= durable_file::replace(&path, hba::with_block(&content, &block), FILE_MODE)?;
-        }
-        Ok(changed)
+        let hba_block = hba::hba_entries(
+            &self.instance.credentials(),
+            superuser,
+            rollout_role,
+            preview_role,
+            &operator_entries,
+        );
+        let ident_block =
+            hba::ident_entries(&account.name, superuser, rollout_role, &operator_settings.ident);
+        let hba_changed = write_agent_entries(&data_dir.join("pg_hba.conf"), &hba_block)?;
+        let ident_changed = write_agent_entries(&data_dir.join("pg_ident.conf"), &ident_block)?;
+        Ok(hba_changed || ident_changed)
     }
+}
+
+/// Puts `entries` at the start of an authentication file, which is created if necessary. Returns whether it changed.
+fn write_agent_entries(path: &Path, entries: &str) -> Result<bool, PgError> {
+    let content = match os_account::read(path) {
+        Ok(content) => content,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        Err(error) => return Err(PgError::file("read", path)(error)),
+    };
+    durable_file::replace(path, hba::with_block(&content, entries), FILE_MODE)
 }
 
 /// Returns the settings of a configuration file and its includes, except those in the agent's files.

@@ -123,7 +123,9 @@ pub(crate) fn logical_slot_settings(
     let by_operator = user_settings
         .get("sync_replication_slots")
         .is_some_and(|value| same_value("on", value));
-    let feedback = (needed.feedback || needed.synchronize.unwrap_or(by_operator)).then(|| ManagedSetting {
+    // Unless the agent decides on the synchronization, the operator's setting applies.
+    let is_synchronizing = needed.synchronize.unwrap_or(by_operator);
+    let feedback = (needed.feedback || is_synchronizing).then(|| ManagedSetting {
         name: "hot_standby_feedback",
         value: "on".to_owned(),
         why: "logical replication slot synchronization requires it",
@@ -155,7 +157,8 @@ fn primary_conninfo(
     }
     let passfile = passfile(config).display().to_string();
     let timeout_ms = (timeout_s * 1000).to_string();
-    // The bypass is permanent, because a change of this value would restart the WAL receiver during a cutover.
+    // The second option bypasses the block on logins during a major upgrade. It is always set, because a change of this
+    // value would restart the WAL receiver during a cutover.
     let options = [
         member_timeout::sender_options(timeout_s),
         super::login_block::bypass_options(),

@@ -16,7 +16,9 @@ pub(crate) struct PendingRestart(Mutex<Cached>);
 
 #[derive(Default)]
 struct Cached {
+    /// The parameters for which `pg_settings` shows `pending_restart`.
     settings: Option<Finding>,
+    /// The binaries and libraries that were replaced on disk.
     updates: Option<Finding>,
     /// The parameters that were edited in `node.toml` after the agent read it. Whether they need a restart is unknown.
     node_file_edits: Vec<String>,
@@ -26,6 +28,7 @@ struct Cached {
 
 /// The result of one query or inspection.
 struct Finding {
+    /// The process ID of the server that the result applies to.
     postmaster: i32,
     begun: Instant,
     names: Vec<String>,
@@ -35,6 +38,20 @@ impl Cached {
     fn findings_for(&self, postmaster: i32) -> impl Iterator<Item = &Finding> {
         let findings = self.settings.iter().chain(&self.updates);
         findings.filter(move |finding| finding.postmaster == postmaster)
+    }
+
+    /// Returns whether a new query was requested after `finding` began.
+    fn is_invalidated(&self, finding: &Finding) -> bool {
+        self.invalidated.is_some_and(|at| finding.begun <= at)
+    }
+
+    /// Returns the age of the older finding. `None` unless both are valid for `postmaster`, and `node.toml` is
+    /// unchanged.
+    fn complete_age(&self, postmaster: i32) -> Option<Duration> {
+        let (settings, updates) = (self.settings.as_ref()?, self.updates.as_ref()?);
+        let is_same_server = settings.postmaster == postmaster && updates.postmaster == postmaster;
+        let is_current = !self.is_invalidated(settings) && self.node_file_edits.is_empty();
+        (is_same_server && is_current).then(|| settings.begun.min(updates.begun).elapsed())
     }
 }
 
@@ -47,8 +64,10 @@ impl PendingRestart {
     /// Whether to run the query now: it has never run, its result is too old, or it began before the last invalidation.
     pub(crate) fn is_due(&self) -> bool {
         let cached = self.0.lock();
-        let queried = cached.settings.as_ref().map(|finding| finding.begun);
-        queried <= cached.invalidated || queried.is_none_or(|at| at.elapsed() >= MAX_AGE)
+        cached
+            .settings
+            .as_ref()
+            .is_none_or(|finding| cached.is_invalidated(finding) || finding.begun.elapsed() >= MAX_AGE)
     }
 
     /// Stores the settings that a query found.
@@ -84,17 +103,12 @@ impl PendingRestart {
     /// list is incomplete.
     pub(crate) fn get(&self, postmaster: i32) -> (Vec<String>, Option<Duration>) {
         let cached = self.0.lock();
-        let findings: Vec<&Finding> = cached.findings_for(postmaster).collect();
-        let age = match findings[..] {
-            [settings, updates]
-                if Some(settings.begun) > cached.invalidated && cached.node_file_edits.is_empty() =>
-            {
-                Some(settings.begun.min(updates.begun).elapsed())
-            }
-            _ => None,
-        };
-        let names = findings.iter().flat_map(|finding| finding.names.clone());
-        (names.collect(), age)
+        let age = cached.complete_age(postmaster);
+        let names: Vec<String> = cached
+            .findings_for(postmaster)
+            .flat_map(|finding| finding.names.clone())
+            .collect();
+        (names, age)
     }
 }
 

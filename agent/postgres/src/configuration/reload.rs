@@ -7,6 +7,9 @@
 //! persistent SQL connection to the server, until the new values show. The configuration is then recorded as
 //! *confirmed* for that postmaster's PID, so that a repeated call needs no reload. See also "Reload confirmation" in
 //! `docs/safety.md`.
+//!
+//! During a failover, a server is *detached*: it has no upstream, and an *unsatisfiable* `synchronous_standby_names`,
+//! which no standby can meet. It then confirms and acknowledges no commit.
 
 mod alter_system;
 mod wal_senders;
@@ -16,6 +19,7 @@ use crate::configuration::conf_state::ConfirmedConf;
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::configuration::owned_settings::{CLIENTS_PARAMETER, same_value};
 use crate::processes::postmaster::Postmaster;
+use crate::server::clients::PreviousAccess;
 use crate::sql::session::Session;
 use crate::{Instance, PgError, Reloader, ServerChecks, ServerConf};
 use agent_core::cluster::SyncRule;
@@ -100,14 +104,12 @@ impl Reloader<'_> {
             .conf_state()
             .confirmed()
             .filter(|confirmed| confirmed.postmaster == postmaster.pid);
-        if !changed
-            && confirmed
-                .as_ref()
-                .is_some_and(|confirmed| confirmed.conf == *conf)
-        {
+        let is_confirmed = confirmed.as_ref().is_some_and(|it| it.conf == *conf);
+        if !changed && is_confirmed {
             return Ok(fast_path_applied);
         }
-        // A power loss may undo a promotion's or a follower's change, because that restores the detached configuration.
+        // When a detached server is promoted or gets an upstream, the directory needs no fsync. A power loss would only
+        // restore the detached configuration, which is safe.
         let ends_detachment =
             confirmed.as_ref().is_some_and(|it| is_detached(&it.conf)) && !is_detached(conf);
         let flush = move |instance: &Instance| match ends_detachment {
@@ -191,9 +193,7 @@ impl Reloader<'_> {
             .control_queries()
             .control_values("reload the configuration", RELOAD_FIRST, SQL_TIMEOUT)
             .await?;
-        let admitted_clients = confirmed
-            .as_ref()
-            .and_then(|before| admitted_clients(&before.conf, conf));
+        let previous_access = previous_access(confirmed.as_ref(), conf);
         let previous_standby_names = confirmed.map(|confirmed| confirmed.conf.synchronous_standby_names);
         let may_acknowledge_commits =
             could_acknowledge_commits(&priority_pids, previous_standby_names.as_ref());
@@ -215,13 +215,14 @@ impl Reloader<'_> {
         if conf.refuse_clients {
             self.instance
                 .clients()
-                .terminate_clients(admitted_clients)
+                .terminate_clients(previous_access)
                 .detail("terminate the clients")
                 .await?;
         }
         // If the synchronous set has changed, the WAL senders must have applied it too, because they release commits.
-        if may_acknowledge_commits && previous_standby_names.as_ref() != Some(&conf.synchronous_standby_names)
-        {
+        let changes_synchronous_set =
+            previous_standby_names.as_ref() != Some(&conf.synchronous_standby_names);
+        if may_acknowledge_commits && changes_synchronous_set {
             wal_senders::confirm(self.instance).await?;
         }
         self.instance.conf_state().set_confirmed(Some(ConfirmedConf {
@@ -258,7 +259,8 @@ impl Reloader<'_> {
 
     /// Returns the settings whose values show that `conf` is in effect.
     fn settings_to_confirm(self, conf: &ServerConf) -> Vec<ManagedSetting> {
-        // Some minor versions reject the name of a missing slot, which must not keep a primary from changing its rule.
+        // `synchronized_standby_slots` is awaited only before a promotion. Some minor versions reject the name of a
+        // missing slot, which must not keep a primary from changing its synchronous set.
         let precedes_promotion =
             !conf.synchronous_slots.is_empty() && conf.synchronous_standby_names == SyncRule::unsatisfiable();
         self.instance
@@ -483,14 +485,20 @@ fn differs_only_in_admission(before: &ServerConf, conf: &ServerConf) -> bool {
     before.refuse_clients && admitting == *conf
 }
 
-/// Returns whether the server admitted clients under `before`, as far as `conf` is concerned, or `None` if that is
-/// unknown. A server that has rejected clients without the login block may still have admitted a superuser.
-fn admitted_clients(before: &ServerConf, conf: &ServerConf) -> Option<bool> {
-    let adds_block = before.active_login_block().is_none() && conf.active_login_block().is_some();
-    match before.refuse_clients {
-        true if adds_block => None,
-        true => Some(false),
-        false => Some(true),
+/// Returns whether the server accepted any client that `conf` rejects, judging by the previously `confirmed`
+/// configuration.
+fn previous_access(confirmed: Option<&ConfirmedConf>, conf: &ServerConf) -> PreviousAccess {
+    let Some(ConfirmedConf { conf: before, .. }) = confirmed else {
+        return PreviousAccess::Unknown;
+    };
+    // The login block also stops superusers. A server that has rejected clients without it may still have accepted one.
+    let adds_login_block = before.active_login_block().is_none() && conf.active_login_block().is_some();
+    if !before.refuse_clients {
+        PreviousAccess::Accepted
+    } else if adds_login_block {
+        PreviousAccess::Unknown
+    } else {
+        PreviousAccess::Rejected
     }
 }
 

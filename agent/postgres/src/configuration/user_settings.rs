@@ -148,7 +148,8 @@ impl UserSettings<'_> {
         }
     }
 
-    /// Returns whether WAL goes to an archive that the operator manages, if archiving is on.
+    /// Returns whether WAL goes to an archive that the operator manages, if archiving is on. That is so if pgctl has no
+    /// repository (`wal_commands`), or if the operator has kept a command of their own in `pgctl.archive_command`.
     pub(crate) fn has_external_archive(self) -> bool {
         let kept = || {
             self.last_operator_settings()
@@ -287,7 +288,10 @@ impl UserSettings<'_> {
         read: impl FnOnce(&OperatorSettings, &OperatorSettings, &str) -> T,
     ) -> Option<T> {
         // Every observation gets here, so avoid the merge below in the usual case.
-        self.start_attempts.0.lock().withheld.as_ref()?;
+        let is_withholding = self.start_attempts.0.lock().withheld.is_some();
+        if !is_withholding {
+            return None;
+        }
         let wanted = self.wanted_settings(&self.instance.conf_state().last_conf()?);
         let attempts = self.start_attempts.0.lock();
         let withheld = attempts

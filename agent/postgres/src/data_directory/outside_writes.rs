@@ -1,7 +1,9 @@
-//! Detects that a server has run as a primary outside the agent's control.
+//! Detects *outside writes*: commits that a server may have acknowledged while it ran as a primary outside the agent's
+//! control, for example after a manual `pg_ctl start`. The cluster may lack those commits.
 //!
-//! Each postmaster rewrites `postmaster.opts`. The agent records the time of that file for each start that it answers
-//! for, so a newer file shows another start. The next start would erase this evidence, so it is then kept as a marker.
+//! Each postmaster rewrites `postmaster.opts`. While the agent controls a server, it records the modification time of
+//! that file as the *known start*, so a newer file shows a start by another program. The next start would erase this
+//! evidence, so it is first converted into a marker file.
 
 use super::control_file::ControlData;
 use super::durable_file;
@@ -11,9 +13,11 @@ use pg_formats::ControlState;
 use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
-/// In the data directory. Base backups and `pg_rewind` omit a file with this prefix below the top level.
+/// The marker file, relative to the data directory. Base backups and `pg_rewind` omit a file with the prefix
+/// `pgsql_tmp` below the top level.
 const MARKER: &str = "base/pgsql_tmp.pgctl-outside-writes";
-/// In the state directory. It is absent from a start by the agent until that server responds.
+/// The file with the known start, in the agent's state directory. The agent removes it before it starts a server, and
+/// writes it again once that server responds.
 const KNOWN_START: &str = "known-start";
 
 impl DataDirectory<'_> {
@@ -31,7 +35,7 @@ impl DataDirectory<'_> {
         let Ok(options) = os_account::read_to_string(self.options_file()) else {
             return false;
         };
-        // pg_upgrade accepts no clients.
+        // `-b` is the binary upgrade mode of `pg_upgrade`, which accepts no clients.
         if options.contains("\"-b\"") {
             return false;
         }
@@ -39,36 +43,43 @@ impl DataDirectory<'_> {
         match known.ok().and_then(|text| text.parse::<u128>().ok()) {
             Some(known) => self.last_start() > Some(known),
             None => {
+                // Without a known start, rely on the command line: the agent always passes this `config_file`.
                 let main_file = self.config.data_dir.join("postgresql.conf");
                 !options.contains(&format!("\"config_file={}\"", main_file.display()))
             }
         }
     }
 
-    /// Returns whether the data directory may have such commits. `stopped` is the control file if no server is running.
+    /// Returns whether the data directory may have outside writes. `stopped` is the control file if no server is
+    /// running.
     pub(crate) fn has_outside_writes(self, stopped: Option<&ControlData>) -> bool {
+        if self.config.data_dir.join(MARKER).exists() {
+            return true;
+        }
         let was_primary = stopped.is_some_and(|control| {
             matches!(
                 control.file.state,
                 ControlState::InProduction | ControlState::ShuttingDown | ControlState::ShutDown
             )
         });
-        // A standby that was promoted manually acknowledges commits once this setting is cleared.
-        let waits_for_no_standby = || {
-            let altered = settings_in(&self.config.data_dir.join("postgresql.auto.conf"));
-            altered
-                .get("synchronous_standby_names")
-                .is_some_and(|names| names.trim().is_empty())
-        };
-        self.config.data_dir.join(MARKER).exists()
-            || (was_primary && (self.was_started_by_another_program() || waits_for_no_standby()))
+        was_primary && (self.was_started_by_another_program() || self.has_cleared_standby_names())
+    }
+
+    /// Returns whether `ALTER SYSTEM` has emptied `synchronous_standby_names`. A standby that was promoted manually
+    /// then acknowledges commits.
+    fn has_cleared_standby_names(self) -> bool {
+        let altered = settings_in(&self.config.data_dir.join("postgresql.auto.conf"));
+        altered
+            .get("synchronous_standby_names")
+            .is_some_and(|names| names.trim().is_empty())
     }
 
     pub(crate) fn mark_outside_writes(self) -> Result<(), PgError> {
         durable_file::replace(&self.config.data_dir.join(MARKER), "", 0o600).map(drop)
     }
 
-    /// Marks a server that was promoted without a grant, if any of its files may have let it acknowledge commits.
+    /// Creates the marker for a server that was promoted although the cluster had not chosen it, if any of its
+    /// configuration files may have let it acknowledge commits without a standby.
     pub(crate) fn mark_writes_of_manual_promotion(self) -> Result<(), PgError> {
         let acknowledges = |line: pg_conf_files::SettingLine| match line.name.as_str() {
             "synchronous_standby_names" => line.value.trim().is_empty(),
@@ -84,7 +95,7 @@ impl DataDirectory<'_> {
         }
     }
 
-    /// Keeps the evidence of the last start, before the agent starts the server.
+    /// Creates the marker if the last start may have caused outside writes. Call this before starting the server.
     pub(crate) fn keep_evidence_of_outside_writes(self) -> Result<(), PgError> {
         match self.has_outside_writes(Some(&self.existing_control()?)) {
             true => self.mark_outside_writes(),
@@ -92,7 +103,8 @@ impl DataDirectory<'_> {
         }
     }
 
-    /// Forgets the last start, which the agent is about to supersede. Recording the new server flushes the directory.
+    /// Removes the known start, which the agent is about to supersede. This needs no fsync, because recording the new
+    /// server's identity flushes the state directory.
     pub(crate) fn forget_known_start(self) -> Result<(), PgError> {
         let path = self.config.state_dir.join(KNOWN_START);
         match std::fs::remove_file(&path) {

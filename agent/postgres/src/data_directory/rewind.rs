@@ -26,6 +26,8 @@ const ACTION: &str = "rewind the data directory";
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long crash recovery may write nothing. It can spend a long time reading pages into shared buffers.
 const RECOVERY_STALL_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long the shutdown after crash recovery, and then the exit of its processes, may make no progress.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A marker in the agent's state directory: a rewind may have begun to change files.
 const MARKER_FILE: &str = "rewind.unfinished";
@@ -56,14 +58,14 @@ impl Rewinder<'_> {
         interrupted_rewind(&self.config.state_dir).is_some()
     }
 
-    async fn rewind_if_diverged(self, from: &Upstream) -> Result<RewindReport, PgError> {
+    /// Brings the data directory into the cleanly stopped state that `pg_rewind` needs.
+    async fn ensure_cleanly_stopped(self) -> Result<(), PgError> {
         if let Some(why) = interrupted_rewind(&self.config.state_dir) {
             return Err(PgError::Unusable {
                 path: self.config.data_dir.clone(),
                 why,
             });
         }
-        // `pg_rewind` needs a cleanly stopped server, so finish any crash recovery first.
         if !records_shutdown(&self.instance.data_directory().existing_control()?) {
             self.recover_and_stop().await?;
         }
@@ -71,6 +73,11 @@ impl Rewinder<'_> {
             // The logging collector may outlive a server that has just stopped.
             self.instance.lifecycle().wait_exit(SQL_TIMEOUT).await?;
         }
+        Ok(())
+    }
+
+    async fn rewind_if_diverged(self, from: &Upstream) -> Result<RewindReport, PgError> {
+        self.ensure_cleanly_stopped().await?;
         // Keep servers and other jobs away from the data directory until this function returns.
         let _claim = self.instance.data_directory().claim(ACTION, "rewind")?;
         let control = self.instance.data_directory().existing_control()?;
@@ -89,15 +96,7 @@ impl Rewinder<'_> {
         })?;
         // Without WAL after the fork, the histories have not diverged. Otherwise that WAL is saved, and then rewound.
         if wal_end <= fork.lsn {
-            // A server without a grant may have written other WAL at the same positions, which no rewind would undo.
-            if let Some(why) = super::data_id::read(&self.config.data_dir).diverged {
-                return Err(PgError::NotRewindable { why });
-            }
-            return Ok(RewindReport {
-                rewound: false,
-                fork,
-                diverged_wal: None,
-            });
+            return self.report_unchanged(fork);
         }
         if source.has_checksums != control.file.checksums {
             return Err(PgError::ChecksumsDiffer);
@@ -118,6 +117,20 @@ impl Rewinder<'_> {
             rewound: true,
             fork,
             diverged_wal: Some(diverged_wal),
+        })
+    }
+
+    /// Returns the result for a data directory without WAL after `fork`.
+    fn report_unchanged(self, fork: Position) -> Result<RewindReport, PgError> {
+        // The data is marked as diverged if the server ran as a primary without the cluster's permission. It may have
+        // written other WAL at the same positions, which no rewind would undo.
+        if let Some(why) = super::data_id::read(&self.config.data_dir).diverged {
+            return Err(PgError::NotRewindable { why });
+        }
+        Ok(RewindReport {
+            rewound: false,
+            fork,
+            diverged_wal: None,
         })
     }
 
@@ -155,15 +168,7 @@ impl Rewinder<'_> {
         let marker = self.config.state_dir.join(MARKER_FILE);
         let marker_content = format!("{}\n", data_dir.display());
         durable_file::write_private(&marker, &marker_content)?;
-        let mut program = Program::new("pg_rewind")
-            .arg("--target-pgdata")
-            .arg(data_dir)
-            .arg(format!("--source-server={source}"))
-            .arg("--progress")
-            .env("PGPASSWORD", credentials.rewind_password.expose().to_owned());
-        if self.configure_wal_fetching()? {
-            program = program.arg("--restore-target-wal");
-        }
+        let program = self.pg_rewind_program(&source, credentials.rewind_password.expose())?;
         // Watch the output for the point from which files are changed. The closure returns whether a line is a progress
         // report, which has the form "DONE/TOTAL kB (PERCENT%) copied".
         let mut began_changing_files = false;
@@ -182,12 +187,7 @@ impl Rewinder<'_> {
             }
             durable_file::remove_private(&marker)?;
             self.instance.data_directory().discard_saved_node_files()?;
-            // The message of `pg_rewind` is in the source's locale and cannot be parsed. So connect to the source to
-            // find out whether it caused the failure.
-            return Err(match self.instance.remote_servers().open_source(from).await {
-                Ok(_) => error,
-                Err(unreachable) => unreachable,
-            });
+            return Err(self.blame_source_if_unreachable(from, error).await);
         }
         // `pg_rewind` has copied the source's configuration files and certificates. Put this node's own back.
         self.instance.data_directory().restore_node_files(data_dir)?;
@@ -196,6 +196,29 @@ impl Rewinder<'_> {
         // Clear what the agent has cached about the old contents, such as timeline histories.
         self.instance.data_directory().data_dir_replaced();
         self.instance.data_directory().discard_saved_node_files()
+    }
+
+    /// Returns the command that rewinds from the connection string `source`, and configures its `restore_command`.
+    fn pg_rewind_program(self, source: &str, password: &str) -> Result<Program, PgError> {
+        let mut program = Program::new("pg_rewind")
+            .arg("--target-pgdata")
+            .arg(&self.config.data_dir)
+            .arg(format!("--source-server={source}"))
+            .arg("--progress")
+            .env("PGPASSWORD", password.to_owned());
+        if self.configure_wal_fetching()? {
+            program = program.arg("--restore-target-wal");
+        }
+        Ok(program)
+    }
+
+    /// Returns the error of a login to the source if that fails, and otherwise `error`. The message of `pg_rewind` is
+    /// in the source's locale, so it cannot be parsed to find out whether the source caused the failure.
+    async fn blame_source_if_unreachable(self, from: &Upstream, error: PgError) -> PgError {
+        match self.instance.remote_servers().open_source(from).await {
+            Ok(_) => error,
+            Err(unreachable) => unreachable,
+        }
     }
 
     /// Adds a `restore_command`, if there is one, so that `pg_rewind` can fetch WAL that this server has recycled.
@@ -267,16 +290,15 @@ impl Rewinder<'_> {
                 Box::pin(recovery),
             )
             .await;
-        // A server that has exited needs no stop. Otherwise stop it even if recovery stalled, allowing a minute
-        // (`SQL_TIMEOUT * 12`) for the request and another for the exit.
+        // A server that has exited needs no stop. Otherwise stop it even if recovery stalled.
         if matches!(recovered, Err(PgError::StartFailed { .. })) {
             return recovered;
         }
         self.instance
             .lifecycle()
-            .stop(StopMode::Fast, SQL_TIMEOUT * 12)
+            .stop(StopMode::Fast, STOP_TIMEOUT)
             .await?;
-        self.instance.lifecycle().wait_exit(SQL_TIMEOUT * 12).await?;
+        self.instance.lifecycle().wait_exit(STOP_TIMEOUT).await?;
         recovered
     }
 

@@ -36,11 +36,18 @@ struct Search {
 impl ResetDetector {
     /// Returns `None` unless the data directory shows a reset.
     pub(crate) fn observe(&self, data_dir: &Path, control: &ControlData) -> Option<WalReset> {
-        let checkpoint = match control.file.state {
-            _ if control.is_reset => None,
-            ControlState::InArchiveRecovery | ControlState::ShutDownInRecovery => return None,
+        let is_standby = matches!(
+            control.file.state,
+            ControlState::InArchiveRecovery | ControlState::ShutDownInRecovery
+        );
+        let checkpoint = if control.is_reset {
+            // The control file still shows the reset, so no search is needed.
+            None
+        } else if is_standby {
+            return None;
+        } else {
             // The first start as a primary erases the evidence in the control file.
-            _ => Some(self.reset_checkpoint(data_dir, control)?),
+            Some(self.reset_checkpoint(data_dir, control)?)
         };
         let path = data_dir.join(ACCEPT_SIGNAL);
         Some(WalReset {
@@ -68,6 +75,8 @@ impl ResetDetector {
     }
 }
 
+/// Returns the position of the first record in the oldest segment, if it links to no earlier record.
+///
 /// `pg_resetwal` deletes all segments, and begins a new one with a checkpoint whose `xl_prev` is zero. Only the first
 /// record of `initdb` is like it.
 fn first_record_without_predecessor(
@@ -97,7 +106,9 @@ fn first_record_without_predecessor(
     let continued_bytes = read_u64(CONTINUED_BYTES_OFFSET)?;
     let length = read_u64(SEGMENT_HEADER)?;
     let previous = read_u64(SEGMENT_HEADER + PREVIOUS_RECORD_OFFSET)?;
-    let is_first = page_address == start.0 && continued_bytes == 0 && length != 0 && previous == 0;
+    // A recycled segment has another page address, and a continued record has no header here.
+    let starts_with_record = page_address == start.0 && continued_bytes == 0 && length != 0;
+    let is_first = starts_with_record && previous == 0;
     let lsn = Lsn(start.0 + SEGMENT_HEADER);
     Ok(is_first.then_some(Position { timeline, lsn }))
 }

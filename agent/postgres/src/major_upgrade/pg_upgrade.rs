@@ -125,11 +125,14 @@ impl Successor {
     #[must_use]
     pub fn progress(&self) -> ConversionProgress {
         let is_data_dir = |path: &Path| path.join("PG_VERSION").exists();
-        match () {
-            () if is_data_dir(&self.data_dir) => ConversionProgress::Installed,
-            () if is_data_dir(&self.converted_dir()) => ConversionProgress::Converted,
-            () if is_data_dir(&self.empty_dir()) => ConversionProgress::Initialized,
-            () => ConversionProgress::NotStarted,
+        if is_data_dir(&self.data_dir) {
+            ConversionProgress::Installed
+        } else if is_data_dir(&self.converted_dir()) {
+            ConversionProgress::Converted
+        } else if is_data_dir(&self.empty_dir()) {
+            ConversionProgress::Initialized
+        } else {
+            ConversionProgress::NotStarted
         }
     }
 }
@@ -330,30 +333,34 @@ impl PgUpgrade<'_> {
             data_dir.join(RENAMED_CONTROL_FILE),
         );
         let swap_marker = data_dir.join(SWAP_MARKER);
-        match renamed_control.exists() && !control.exists() {
-            // `pg_upgrade --swap` had begun to move files.
-            true if swap_marker.exists() => {
-                let partial_dir = [successor.converting_dir(), successor.converted_dir()];
-                if let Some(partial_dir) = partial_dir.iter().find(|partial_dir| partial_dir.exists()) {
-                    rename(partial_dir, &data_dir.join(MOVED_FILES_DIR))?;
-                }
-                self.instance
-                    .tablespaces()
-                    .set_aside_tablespaces_of(successor.major, &format!(".{MOVED_FILES_DIR}"))?;
-                let why = format!(
-                    "pg_upgrade --swap did not finish; the moved files are in {MOVED_FILES_DIR}, and in \
-                     tablespace directories with that suffix"
-                );
-                let dir = self.instance.data_directory().set_data_aside(&why)?;
-                tracing::warn!(place = %dir.display(), why, "the old data directory was set aside; a standby will take over");
-                return Ok(());
+        if renamed_control.exists() && !control.exists() {
+            if swap_marker.exists() {
+                return self.set_aside_after_swap(successor);
             }
             // `pg_upgrade` had only renamed the control file.
-            true => rename(&renamed_control, &control)?,
-            // The control file was not renamed, so there is nothing to restore.
-            false => {}
+            rename(&renamed_control, &control)?;
         }
         durable_file::remove(&swap_marker)
+    }
+
+    /// Sets the old data directory aside together with the files that an unfinished `pg_upgrade --swap` has moved out
+    /// of it.
+    fn set_aside_after_swap(self, successor: &Successor) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
+        let partial_dir = [successor.converting_dir(), successor.converted_dir()];
+        if let Some(partial_dir) = partial_dir.iter().find(|partial_dir| partial_dir.exists()) {
+            rename(partial_dir, &data_dir.join(MOVED_FILES_DIR))?;
+        }
+        self.instance
+            .tablespaces()
+            .set_aside_tablespaces_of(successor.major, &format!(".{MOVED_FILES_DIR}"))?;
+        let why = format!(
+            "pg_upgrade --swap did not finish; the moved files are in {MOVED_FILES_DIR}, and in \
+                     tablespace directories with that suffix"
+        );
+        let dir = self.instance.data_directory().set_data_aside(&why)?;
+        tracing::warn!(place = %dir.display(), why, "the old data directory was set aside; a standby will take over");
+        Ok(())
     }
 
     /// Collects the planner statistics, which `pg_upgrade` leaves to be done on the running new server.
@@ -368,7 +375,7 @@ impl PgUpgrade<'_> {
         self.instance.programs().run(vacuumdb, |_| false).await.map(drop)
     }
 
-    /// Runs `pg_upgrade` from the data directory `old` into `new_dir`, which is also its working directory.
+    /// Runs `pg_upgrade` from the data directory `old_dir` into `new_dir`, which is also its working directory.
     pub(super) async fn run_pg_upgrade(
         self,
         successor: &Successor,
@@ -378,17 +385,7 @@ impl PgUpgrade<'_> {
     ) -> Result<(), PgError> {
         let jobs = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let config = self.config;
-        // The new control file records these, and a server that starts in recovery cannot lower them.
-        let limits = self.instance.data_directory().existing_control()?.limits;
-        let limits = format!(
-            "-c max_connections={} -c max_worker_processes={} -c max_locks_per_transaction={}",
-            limits.max_connections, limits.max_worker_processes, limits.max_locks_per_transaction
-        );
-        // From version 17, pg_upgrade migrates logical slots, and refuses a new server that could not hold them.
-        let limits = match self.instance.version_num() >= 170_000 {
-            true => format!("{limits} -c wal_level=logical -c max_replication_slots={MAX_SLOTS}"),
-            false => limits,
-        };
+        let new_server_options = self.new_server_options()?;
         let mut program = Program::new("pg_upgrade")
             .with_bin_dir(&successor.bin_dir)
             .with_working_dir(new_dir)
@@ -402,7 +399,7 @@ impl PgUpgrade<'_> {
             .arg("--new-datadir")
             .arg(new_dir)
             .arg(format!("--old-options={OLD_SERVER_OPTIONS}"))
-            .arg(format!("--new-options={limits}"))
+            .arg(format!("--new-options={new_server_options}"))
             .arg(format!("--old-port={}", config.port))
             // The port is only a name here: both servers are reached through sockets in the working directory.
             // Flipping the lowest bit yields a number that differs from the old port.
@@ -415,33 +412,38 @@ impl PgUpgrade<'_> {
         for argument in extra_arguments {
             program = program.arg(*argument);
         }
-        // If `pg_upgrade` fails, add advice and the details from its report files to the error.
-        match self.instance.programs().run(program, |_| false).await {
-            Ok(_) => Ok(()),
-            Err(PgError::Program {
-                program,
-                status,
-                output,
-                log,
-                disk_full,
-                ..
-            }) => Err(PgError::Program {
-                program,
-                status,
-                disk_full,
-                advice: match output.contains(UNSUPPORTED_TRANSFER_MESSAGE) {
-                    true => {
-                        "the file system does not support this transfer mode; run \"pgctl upgrade \
-                         abort\", then start again with --pg-upgrade=copy"
-                    }
-                    false => "fix the reported problem in the old cluster; nothing was changed",
-                },
-                output: super::failure_report::describe(new_dir, &output),
-                log,
-            }),
-            Err(error) => Err(error),
-        }
+        let result = self.instance.programs().run(program, |_| false).await;
+        result.map(drop).map_err(|error| explain_failure(error, new_dir))
     }
+
+    /// Returns the options with which `pg_upgrade` starts the new server.
+    fn new_server_options(self) -> Result<String, PgError> {
+        // The new control file records these, and a server that starts in recovery cannot lower them.
+        let limits = self.instance.data_directory().existing_control()?.limits;
+        let limits = format!(
+            "-c max_connections={} -c max_worker_processes={} -c max_locks_per_transaction={}",
+            limits.max_connections, limits.max_worker_processes, limits.max_locks_per_transaction
+        );
+        // From version 17, pg_upgrade migrates logical slots, and refuses a new server that could not hold them.
+        Ok(match self.instance.version_num() >= 170_000 {
+            true => format!("{limits} -c wal_level=logical -c max_replication_slots={MAX_SLOTS}"),
+            false => limits,
+        })
+    }
+}
+
+/// Adds advice, and the details from the report files in `new_dir`, to a failure of `pg_upgrade`.
+fn explain_failure(mut error: PgError, new_dir: &Path) -> PgError {
+    if let PgError::Program { advice, output, .. } = &mut error {
+        *advice = if output.contains(UNSUPPORTED_TRANSFER_MESSAGE) {
+            "the file system does not support this transfer mode; run \"pgctl upgrade \
+             abort\", then start again with --pg-upgrade=copy"
+        } else {
+            "fix the reported problem in the old cluster; nothing was changed"
+        };
+        *output = super::failure_report::describe(new_dir, output.as_str());
+    }
+    error
 }
 
 /// Renames a file or directory durably.

@@ -146,16 +146,8 @@ impl TreeKiller {
                     took,
                 });
             }
-            // The postmaster comes first, so that it forks nothing more. The next scan finds anything that its children
-            // forked meanwhile.
-            let mut pidfds: Vec<OwnedFd> = Vec::new();
             let killed_before_scan = killed.len();
-            for process in scan.iter().flatten() {
-                pidfds.extend(send_sigkill(process).filter(|_| pidfds.len() < MAX_PIDFDS));
-                if !killed.contains(&process.pid) {
-                    killed.push(process.pid);
-                }
-            }
+            let pidfds = kill_each(scan.as_deref().unwrap_or_default(), &mut killed);
             if killed.len() > killed_before_scan {
                 signaled_after = begun.elapsed();
             }
@@ -163,11 +155,7 @@ impl TreeKiller {
             // processes.
             normal_priority.get_or_insert_with(hardening::use_normal_priority);
             let remaining = || deadline.saturating_sub(begun.elapsed());
-            if pidfds.is_empty() {
-                std::thread::sleep(RESCAN_DELAY.min(remaining()));
-            }
-            // Waiting sequentially is enough: when the first has exited, so have most others.
-            let _all_gone = pidfds.iter().all(|process| pidfd::wait(process, remaining()));
+            wait_for_exits(&pidfds, remaining);
             if remaining().is_zero() {
                 let survivors = scan.map_err(KillFailed::ProcessTableUnreadable)?;
                 let survivors: Vec<i32> = survivors
@@ -201,6 +189,39 @@ impl TreeKiller {
             }
         }
         signaled
+    }
+}
+
+/// Sends SIGKILL to each of `processes`, and adds the new IDs to `killed`. Returns pidfds for up to [`MAX_PIDFDS`] of
+/// them.
+///
+/// A scan lists the postmaster first, so that it forks nothing more. The next scan finds anything that its children
+/// forked meanwhile.
+fn kill_each(processes: &[Process], killed: &mut Vec<i32>) -> Vec<OwnedFd> {
+    let mut pidfds = Vec::new();
+    for process in processes {
+        if let Some(fd) = send_sigkill(process)
+            && pidfds.len() < MAX_PIDFDS
+        {
+            pidfds.push(fd);
+        }
+        if !killed.contains(&process.pid) {
+            killed.push(process.pid);
+        }
+    }
+    pidfds
+}
+
+/// Waits until the processes have exited, or no time is `remaining`. Without any, pauses before the next scan.
+fn wait_for_exits(pidfds: &[OwnedFd], remaining: impl Fn() -> Duration) {
+    if pidfds.is_empty() {
+        std::thread::sleep(RESCAN_DELAY.min(remaining()));
+    }
+    // Waiting sequentially is enough: when the first has exited, so have most others.
+    for process in pidfds {
+        if !pidfd::wait(process, remaining()) {
+            return;
+        }
     }
 }
 

@@ -32,7 +32,8 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// An unexpected exit before this uptime counts as a crash.
 const MIN_UPTIME: Duration = Duration::from_secs(30);
 
-/// Unlike a setting in a file, this shows a later agent that a restart opens the port.
+/// Starts a server without a TCP port. Unlike a setting in a file, an argument shows a later agent that a restart opens
+/// the port.
 const SOCKET_ONLY_ARGUMENT: &str = "--listen-addresses=";
 
 /// Tracks the running postmaster, if any.
@@ -180,31 +181,8 @@ impl ServerProcess {
     /// Records an unexpected exit, and notifies the subscribers that no server is running.
     fn on_exit(&self, postmaster: &Postmaster) {
         let status = pidfd::reap(&postmaster.fd);
-        if !postmaster.is_stopping() && !self.target.was_killed(postmaster.pid) {
-            *self.last_exit.lock() = match status {
-                Some(WaitStatus::Exited(_, code)) => PostmasterExit::Exited(code),
-                Some(WaitStatus::Signaled(_, signal, _)) => PostmasterExit::Signaled(signal as i32),
-                _ => PostmasterExit::Unknown,
-            };
-        }
         if !postmaster.is_stopping() {
-            let description = match status {
-                Some(WaitStatus::Exited(_, 0)) => "another program has shut the server down".to_owned(),
-                Some(WaitStatus::Exited(_, code)) => {
-                    format!("the server exited unexpectedly with exit status {code}")
-                }
-                Some(WaitStatus::Signaled(_, signal, _)) => format!("the server was terminated by {signal}"),
-                _ => "the server has stopped, but not at the agent's request".to_owned(),
-            };
-            *self.last_unexpected_exit.lock() = Some(description);
-            // The exit counts as a crash only if it came soon after this agent started the server, and the agent did
-            // not kill it.
-            let ran_long_enough = postmaster
-                .started
-                .is_none_or(|started| started.elapsed() > MIN_UPTIME);
-            if !ran_long_enough && !self.target.was_killed(postmaster.pid) {
-                self.crashes.fetch_add(1, Ordering::SeqCst);
-            }
+            self.record_unexpected_exit(postmaster, status);
         }
         self.target.set_postmaster(None);
         self.target
@@ -213,6 +191,37 @@ impl ServerProcess {
             .for_each(crate::processes::cgroup::Cgroup::remove_if_empty);
         *self.current.lock() = None;
         self.sender.send_replace(None);
+    }
+
+    /// Records the exit of a postmaster whose shutdown the agent has not requested. The agent may still have killed it.
+    fn record_unexpected_exit(&self, postmaster: &Postmaster, status: Option<WaitStatus>) {
+        if !self.target.was_killed(postmaster.pid) {
+            *self.last_exit.lock() = match status {
+                Some(WaitStatus::Exited(_, code)) => PostmasterExit::Exited(code),
+                Some(WaitStatus::Signaled(_, signal, _)) => PostmasterExit::Signaled(signal as i32),
+                _ => PostmasterExit::Unknown,
+            };
+        }
+        *self.last_unexpected_exit.lock() = Some(describe_exit(status));
+        // The exit counts as a crash only if it came soon after this agent started the server, and the agent did not
+        // kill it.
+        let ran_long_enough = postmaster
+            .started
+            .is_none_or(|started| started.elapsed() > MIN_UPTIME);
+        if !ran_long_enough && !self.target.was_killed(postmaster.pid) {
+            self.crashes.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+}
+
+fn describe_exit(status: Option<WaitStatus>) -> String {
+    match status {
+        Some(WaitStatus::Exited(_, 0)) => "another program has shut the server down".to_owned(),
+        Some(WaitStatus::Exited(_, code)) => {
+            format!("the server exited unexpectedly with exit status {code}")
+        }
+        Some(WaitStatus::Signaled(_, signal, _)) => format!("the server was terminated by {signal}"),
+        _ => "the server has stopped, but not at the agent's request".to_owned(),
     }
 }
 
@@ -343,16 +352,7 @@ impl Lifecycle<'_> {
             .account()
             .command(&self.instance.binaries().program("postgres"), detach);
         command.envs(self.instance.account().environment.variables());
-        command.arg("-D").arg(data_dir).arg("-c");
-        command.arg(format!(
-            "config_file={}",
-            data_dir.join("postgresql.conf").display()
-        ));
-        command.args(conf.socket_only.then_some(SOCKET_ONLY_ARGUMENT));
-        // A restored server gets its recovery target on the command line, so that it does not apply to the next start.
-        for (name, value) in conf.recovery.iter().flat_map(|recovery| &recovery.settings) {
-            command.arg("-c").arg(format!("{name}={value}"));
-        }
+        add_server_arguments(&mut command, data_dir, conf);
         command
             .stdin(Stdio::null())
             .stdout(clone_log()?)
@@ -403,6 +403,19 @@ impl Lifecycle<'_> {
             }
         }
         Ok(())
+    }
+}
+
+fn add_server_arguments(command: &mut Command, data_dir: &Path, conf: &ServerConf) {
+    command.arg("-D").arg(data_dir).arg("-c");
+    command.arg(format!(
+        "config_file={}",
+        data_dir.join("postgresql.conf").display()
+    ));
+    command.args(conf.socket_only.then_some(SOCKET_ONLY_ARGUMENT));
+    // A restored server gets its recovery target on the command line, so that it does not apply to the next start.
+    for (name, value) in conf.recovery.iter().flat_map(|recovery| &recovery.settings) {
+        command.arg("-c").arg(format!("{name}={value}"));
     }
 }
 

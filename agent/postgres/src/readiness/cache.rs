@@ -17,9 +17,12 @@ pub struct Cached<T> {
 
 struct Entry<T> {
     paths: Vec<PathBuf>,
+    /// The hash of the key and of the metadata of `paths`, taken before the check.
     fingerprint: u64,
     result: Result<T, Problem>,
+    /// When `result` was obtained.
     computed: Instant,
+    /// When the check last ran. This is later than `computed` after an inconclusive check.
     attempted: Instant,
 }
 
@@ -48,29 +51,7 @@ impl<T> Cached<T> {
             .filter(|entry| entry.fingerprint == fingerprint(&key, &entry.paths));
         let entry = match unchanged {
             Some(entry) if !entry.is_due(max_age) => entry,
-            previous => {
-                // Take the fingerprint first, so that a change during the check causes another one.
-                let paths = paths();
-                let fingerprint = fingerprint(&key, &paths);
-                match (check(), previous) {
-                    // One inconclusive routine check, as on an overloaded server, does not void the evidence.
-                    (Err(Problem::Unknown { .. }), Some(entry))
-                        if entry.computed.elapsed() < 2 * max_age && entry.result.is_ok() =>
-                    {
-                        Entry {
-                            attempted: Instant::now(),
-                            ..entry
-                        }
-                    }
-                    (result, _) => Entry {
-                        paths,
-                        fingerprint,
-                        result,
-                        computed: Instant::now(),
-                        attempted: Instant::now(),
-                    },
-                }
-            }
+            previous => Entry::recheck(previous, max_age, &key, paths(), check),
         };
         self.entry.insert(entry).result.as_ref().map_err(Clone::clone)
     }
@@ -87,6 +68,40 @@ impl<T> Cached<T> {
 }
 
 impl<T> Entry<T> {
+    /// Runs `check`. `previous` is the last entry, if its inputs are unchanged.
+    fn recheck(
+        previous: Option<Entry<T>>,
+        max_age: Duration,
+        key: &impl Hash,
+        paths: Vec<PathBuf>,
+        check: impl FnOnce() -> Result<T, Problem>,
+    ) -> Entry<T> {
+        // Take the fingerprint first, so that a change during the check causes another one.
+        let fingerprint = fingerprint(key, &paths);
+        let result = check();
+        // One inconclusive routine check, as on an overloaded server, does not void a recent success.
+        if matches!(result, Err(Problem::Unknown { .. }))
+            && let Some(entry) = previous.filter(|entry| entry.has_passed_within(2 * max_age))
+        {
+            return Entry {
+                attempted: Instant::now(),
+                ..entry
+            };
+        }
+        Entry {
+            paths,
+            fingerprint,
+            result,
+            computed: Instant::now(),
+            attempted: Instant::now(),
+        }
+    }
+
+    fn has_passed_within(&self, age: Duration) -> bool {
+        self.computed.elapsed() < age && self.result.is_ok()
+    }
+
+    /// Returns whether the check must be repeated although its inputs are unchanged.
     fn is_due(&self, max_age: Duration) -> bool {
         self.attempted.elapsed() >= RETRY_INTERVAL
             && (self.result.is_err() || self.computed.elapsed() >= max_age)
@@ -117,9 +132,11 @@ pub(crate) fn fingerprint(key: &impl Hash, paths: &[PathBuf]) -> u64 {
         }
         is_denied
     };
-    // The server's account notices a parent directory that it can no longer enter, and the agent's own account notices
-    // changes in a directory that only it can enter.
-    if os_account::scope(|| Ok(hash_files(&mut hasher))).unwrap_or(true) {
+    // Hash with the permissions of the server's account, which notices a parent directory that it can no longer enter.
+    // If it is denied, also hash with the agent's own, which notices changes in a directory that only the agent can
+    // enter.
+    let server_is_denied = os_account::scope(|| Ok(hash_files(&mut hasher))).unwrap_or(true);
+    if server_is_denied {
         hash_files(&mut hasher);
     }
     hasher.finish()

@@ -147,6 +147,7 @@ impl Loader {
         paths
     }
 
+    /// Checks that each library exists, was built for this major version, and can be loaded.
     pub(super) fn check(&self, libraries: &[Library]) -> Verdict {
         let files: Vec<PathBuf> = libraries
             .iter()
@@ -164,17 +165,22 @@ impl Loader {
                 )));
             }
         }
-        if files.is_empty() || self.load(&files)?.is_none() {
+        if files.is_empty() || self.load_error(&files)?.is_none() {
             return Ok(());
         }
-        if self.load(&[])?.is_some() {
+        if self.load_error(&[])?.is_some() {
             return Err(Problem::unknown("the PostgreSQL binaries do not run"));
         }
-        // Find the library that is the cause.
+        self.blame_library(libraries, files)
+    }
+
+    /// Loads `files` one by one, and fails for the first that cannot be loaded. The preloaded libraries stay loaded,
+    /// because later ones may use their symbols.
+    fn blame_library(&self, libraries: &[Library], files: Vec<PathBuf>) -> Verdict {
         let mut loaded = Vec::new();
         for (library, file) in libraries.iter().zip(files) {
             loaded.push(file);
-            if let Some(why) = self.load(&loaded)? {
+            if let Some(why) = self.load_error(&loaded)? {
                 return Err(library.failed(&why));
             }
             if !library.is_preloaded {
@@ -234,7 +240,7 @@ impl Loader {
     }
 
     /// Returns the dynamic loader's error, if it cannot load all `files`.
-    fn load(&self, files: &[PathBuf]) -> Result<Option<String>, Problem> {
+    fn load_error(&self, files: &[PathBuf]) -> Result<Option<String>, Problem> {
         let output = run_program(self.command(files).env("LD_BIND_NOW", "1"))?;
         // The loader only warns about a file that it cannot preload.
         let errors = String::from_utf8_lossy(&output.stderr);
@@ -258,6 +264,7 @@ impl Loader {
 /// Returns the major version in a library's magic block. That block has the version times 100, followed by
 /// `FUNC_MAX_ARGS`, `INDEX_MAX_KEYS` and `NAMEDATALEN`. `None` if no block with their default values is found.
 fn magic_version(library: &[u8]) -> Option<u32> {
+    // Search for four aligned 32-bit words, of which the last three are those defaults.
     let limits = [100_u32, 32, 64].map(u32::to_ne_bytes).concat();
     let blocks = library
         .windows(16)

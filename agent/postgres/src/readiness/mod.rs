@@ -11,6 +11,10 @@
 //! Invariants:
 //! * Everything here blocks, and must not run on a worker thread of the async runtime.
 //! * Nothing here changes the server or its files.
+//!
+//! Results go into a `Readiness`. `record` adds the result of a check, and `record_start_requirement` also notes that
+//! the server would not start after a failure. Each `Cached::get` takes a key, a function that lists the files to watch
+//! (`Vec::new` for none), and the check.
 
 mod cache;
 mod catalogs;
@@ -64,7 +68,7 @@ struct Settings {
 
 impl Settings {
     fn read(data_dir: &Path) -> Settings {
-        // The login block names no real library.
+        // Skip the file that blocks logins during a major upgrade, because the library that it names does not exist.
         let mut lines = pg_conf_files::server_lines(data_dir);
         lines.retain(|line| !line.file.ends_with(crate::LOGIN_BLOCK_FILE));
         let last = BTreeMap::from_iter(lines.into_iter().map(|line| (line.name.clone(), line)));
@@ -177,6 +181,7 @@ impl ServerChecks {
         let readiness = &mut findings.readiness;
         readiness.record_start_requirement(Check::Binaries, self.check_binaries());
         if matches!(server, Server::NoData | Server::Busy { .. }) {
+            // Every check after the first, that of the binaries, needs the data directory.
             for check in &Self::CHECKS[1..] {
                 readiness.record(
                     *check,
@@ -185,9 +190,7 @@ impl ServerChecks {
             }
             return findings;
         }
-        let mut settings = self.read_settings();
-        settings.withheld = self.withheld_settings();
-        settings.values.extend(settings.withheld.clone());
+        let settings = self.wanted_settings();
         readiness.record_start_requirement(
             Check::DataDirectory,
             directories::check(&self.instance, &settings),
@@ -198,17 +201,20 @@ impl ServerChecks {
             false => Err(Problem::unknown("the server does not respond to queries")),
         };
         readiness.record_start_requirement(Check::Configuration, facts.clone().map(drop));
-        // A primary must keep what its own scan has found.
-        let own = matches!(server, Server::Primary(_)).then(|| ServerProfile {
+        // A primary has no other profile to meet. It must keep the libraries and locales that its own catalog scan has
+        // found.
+        let is_primary = matches!(server, Server::Primary(_));
+        let own_profile = is_primary.then(|| ServerProfile {
             libraries: self.catalogs.libraries(),
             locales: self.catalogs.locales(),
             ..ServerProfile::default()
         });
-        self.check_requirements(&settings, own.as_ref().or(primary), facts.is_ok(), readiness);
+        let required_profile = own_profile.as_ref().or(primary);
+        self.check_requirements(&settings, required_profile, facts.is_ok(), readiness);
         if let Ok(facts) = facts {
             if let Ok(loader) = self.loader(&settings) {
                 self.catalogs
-                    .advance(&self.runtime, &loader, &facts.preloaded, own.is_some());
+                    .advance(&self.runtime, &loader, &facts.preloaded, is_primary);
             }
             self.describe_server(&mut findings, &settings, facts);
         }
@@ -269,6 +275,14 @@ impl ServerChecks {
         self.read_settings().from_operator
     }
 
+    /// Returns the settings in the files, overridden by the withheld ones.
+    fn wanted_settings(&mut self) -> Settings {
+        let mut settings = self.read_settings();
+        settings.withheld = self.withheld_settings();
+        settings.values.extend(settings.withheld.clone());
+        settings
+    }
+
     fn read_settings(&mut self) -> Settings {
         let data_dir = self.instance.data_dir();
         let settings = self
@@ -309,13 +323,15 @@ impl ServerChecks {
             .copied()
     }
 
-    /// Returns what the running server reports.
+    /// Returns what the running server reports, and remembers its library directory for `loader`. Fails if the server
+    /// would reject its authentication files.
     fn query_server(&mut self) -> Result<ServerFacts, Problem> {
         let key = (self.settings.fingerprint(), self.instance.process().pid());
         let query = || running_server::query(&self.instance, &self.runtime);
         let facts = self.facts.get(key, Vec::new, query)?;
         self.library_dir = Some(facts.library_dir.clone());
-        facts.authentication.clone().map(|()| facts.clone())
+        facts.authentication.clone()?;
+        Ok(facts.clone())
     }
 
     fn loader(&self, settings: &Settings) -> Result<Loader, Problem> {
@@ -367,6 +383,7 @@ impl ServerChecks {
             }
         }
         let libraries = self.check_libraries(settings, &needed);
+        // Only a library in the server's own settings can prevent its start, so check those separately.
         if matches!(libraries, Err(Problem::Failed { .. })) {
             readiness.record_start_requirement(Check::Libraries, self.check_own_libraries(settings));
         }

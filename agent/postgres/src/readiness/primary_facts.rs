@@ -1,4 +1,9 @@
 //! Reads the facts from which [`agent_core::outage_risks`] judges a primary.
+//!
+//! These are conditions that can end in an outage: the age of the oldest transaction ID, the archiver's queue,
+//! replication slots that retain WAL, and subscriptions that commit asynchronously. `SERVER_CHECKS` supplies further
+//! queries, each with the problem that its rows indicate. `control_query` runs a query on the agent's persistent
+//! session, and blocks.
 
 use super::catalogs::control_query;
 use super::wait_for;

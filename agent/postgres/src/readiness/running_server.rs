@@ -100,6 +100,9 @@ struct Queries {
 }
 
 impl Queries {
+    /// A rejected authentication file is reported in the result's `authentication`, not as an error. `agent_lines` is
+    /// the number of the agent's own lines at the start of `pg_hba.conf`, and `ident_text` the content of
+    /// `pg_ident.conf`.
     async fn facts(&self, agent_lines: usize, ident_text: &str) -> Result<ServerFacts, Problem> {
         let settings: SettingsRow = self.json(SETTINGS_SQL).await?;
         let entries = async {
@@ -173,6 +176,7 @@ impl Queries {
                 return Err(rejected(file, line, row.error.as_deref()));
             };
             if let Some(pattern) = system_user.strip_prefix('/').filter(|_| !has_view) {
+                // Without the view, nothing has validated the pattern. A match makes the server compile it.
                 let compiled = self.value(&format!("SELECT '' ~ {}", sql_literal(pattern))).await;
                 if compiled.is_err_and(|error| error.has_sqlstate(&[SqlState::INVALID_REGULAR_EXPRESSION])) {
                     return Err(rejected(file, line, Some("invalid regular expression")));

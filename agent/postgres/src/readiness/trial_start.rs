@@ -4,6 +4,9 @@
 //! checks the settings, loads the TLS files and exits. Earlier versions continue until they miss a subdirectory.
 //!
 //! Invariant: the trial has no socket, and loads no library, whose initialization could affect the running server.
+//!
+//! Settings are *withheld* if the operator wants them, but the agent has left them out of the files because a start has
+//! failed with them. The trial includes them.
 
 use super::{Settings, run_program, server_command};
 use crate::configuration::conf_text::quote_setting;
@@ -53,6 +56,13 @@ pub(super) struct Trial {
     memory_bytes: Option<u64>,
 }
 
+/// Whether a run of `postgres` loads the TLS files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tls {
+    On,
+    Off,
+}
+
 /// How one run of `postgres` ended.
 enum Attempt {
     Accepted { memory_bytes: Option<u64> },
@@ -71,13 +81,13 @@ pub(super) fn run(instance: &Instance, settings: &Settings) -> Result<Trial, Pro
         tls =
             tls_files(instance.data_dir(), settings).try_for_each(|(name, path)| check_readable(name, &path));
     } else if settings.is_on("ssl") {
-        match attempt(instance, &dir.0, settings, true)? {
+        match attempt(instance, &dir.0, settings, Tls::On)? {
             Attempt::Accepted { memory_bytes } => return Ok(Trial { tls, memory_bytes }),
             Attempt::Rejected(why) => tls = Err(Problem::failed(why, TLS_REMEDY)),
         }
     }
     // If the files are accepted without TLS, that was the cause.
-    match attempt(instance, &dir.0, settings, false)? {
+    match attempt(instance, &dir.0, settings, Tls::Off)? {
         Attempt::Accepted { memory_bytes } => Ok(Trial { tls, memory_bytes }),
         Attempt::Rejected(why) => Err(Problem::failed(
             why,
@@ -86,6 +96,7 @@ pub(super) fn run(instance: &Instance, settings: &Settings) -> Result<Trial, Pro
     }
 }
 
+/// Creates the temporary data directory below `parent`.
 fn prepare(instance: &Instance, settings: &Settings, parent: &Path) -> Result<ScratchDir, PgError> {
     let (dir, data_dir) = (ScratchDir::create_in(parent)?, instance.data_dir());
     let fill = || {
@@ -114,8 +125,8 @@ fn prepare(instance: &Instance, settings: &Settings, parent: &Path) -> Result<Sc
     Ok(dir)
 }
 
-fn attempt(instance: &Instance, dir: &Path, settings: &Settings, with_tls: bool) -> Result<Attempt, Problem> {
-    let output = run_program(&mut command(instance, dir, settings, with_tls))?;
+fn attempt(instance: &Instance, dir: &Path, settings: &Settings, tls: Tls) -> Result<Attempt, Problem> {
+    let output = run_program(&mut command(instance, dir, settings, tls))?;
     let data_dir = instance.data_dir().display().to_string();
     let log = String::from_utf8_lossy(&output.stderr).replace(&dir.display().to_string(), &data_dir);
     if output.status.success() || (instance.major() < MEMORY_SIZE_VERSION && log.contains(END_OF_TRIAL)) {
@@ -133,7 +144,7 @@ fn attempt(instance: &Instance, dir: &Path, settings: &Settings, with_tls: bool)
     }
 }
 
-fn command(instance: &Instance, dir: &Path, settings: &Settings, with_tls: bool) -> Command {
+fn command(instance: &Instance, dir: &Path, settings: &Settings, tls: Tls) -> Command {
     let data_dir = instance.data_dir();
     let mut command = server_command(instance, "postgres");
     let mut options: Vec<String> = OVERRIDES.map(str::to_owned).into();
@@ -149,7 +160,7 @@ fn command(instance: &Instance, dir: &Path, settings: &Settings, with_tls: bool)
         false => dir.join(WITHHELD_FILE),
     };
     options.push(format!("config_file={}", config_file.display()));
-    if with_tls {
+    if tls == Tls::On {
         // Without a command, OpenSSL would ask the terminal for the passphrase of an encrypted key.
         options.push("ssl_passphrase_command=false".to_owned());
         options
@@ -245,7 +256,9 @@ fn check_memory(needed: Option<u64>, huge_pages: bool, meminfo: &str) -> Verdict
             "memory",
         ),
     };
-    match available.filter(|available| *available < needed.unwrap_or(1)) {
+    // If the needed size is unknown, only a machine without any such memory fails.
+    let minimum = needed.unwrap_or(1);
+    match available.filter(|available| *available < minimum) {
         None => Ok(()),
         Some(available) => Err(Problem::failed(
             format!(

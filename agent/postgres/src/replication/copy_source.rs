@@ -1,4 +1,7 @@
 //! Checks that a remote server can be copied, and determines what the copy would contain. Changes nothing.
+//!
+//! The server is inspected in an SQL session as the *rewind role*, the agents' role that may read its files. The copy
+//! itself uses the replication role, so a rejected rewind role only leaves the capacity and the sizes unknown.
 
 use crate::replication::source::SourceTablespace;
 use crate::replication::walsender::{self, WalSenderError, Walsender};
@@ -79,6 +82,7 @@ impl InspectedSource {
             .await?
             .read(SourceTablespace::from_row)?;
         let base_bytes = relation_bytes(session, "SELECT 'base'").await;
+        // Once a measurement has failed, the remaining ones are skipped.
         let (mut tablespaces, mut is_measurable) = (Vec::new(), base_bytes.is_some());
         for SourceTablespace { oid, location } in listed {
             let version_dirs = format!(
@@ -133,6 +137,20 @@ async fn read_settings(session: &Session, standby: &str) -> Result<(u32, Capacit
     Ok((row.get("major")?, capacity))
 }
 
+/// Returns whether a copy can succeed although a replication connection to `from` has failed with `error`. `free` is
+/// the server's capacity, or `None` if it has rejected the SQL session.
+fn is_tolerable(error: &WalSenderError, from: &Upstream, free: Option<Capacity>) -> bool {
+    match error {
+        // This node's standby may occupy the last WAL sender.
+        WalSenderError::Rejected { sqlstate, .. } => {
+            sqlstate.as_str() == SqlState::TOO_MANY_CONNECTIONS.code()
+                && free.is_some_and(|free| free.senders > 0)
+        }
+        // A server `outside` this cluster has responded, but can use a TLS key type that only `pg_basebackup` supports.
+        WalSenderError::NoResponse(_) => from.outside && free.is_none(),
+    }
+}
+
 impl RemoteServers<'_> {
     /// Logs in to `from` as a copy and a standby would.
     ///
@@ -159,15 +177,11 @@ impl RemoteServers<'_> {
         };
         let credentials = self.instance.credentials();
         let role = &credentials.replication_user;
+        let free = session.as_ref().map(|(_, free)| *free);
         let target = self.upstream_target(from, role).await?;
         match Walsender::connect(target, credentials.replication_password.expose()).await {
             Ok(connection) => connection.close().await,
-            // This node's standby may occupy the last WAL sender.
-            Err(WalSenderError::Rejected { sqlstate, .. })
-                if sqlstate == SqlState::TOO_MANY_CONNECTIONS.code()
-                    && session.as_ref().is_some_and(|(_, free)| free.senders > 0) => {}
-            // A source cluster has responded, but can use a key type that only `pg_basebackup` supports.
-            Err(WalSenderError::NoResponse(_)) if from.outside && session.is_none() => {}
+            Err(error) if is_tolerable(&error, from, free) => {}
             Err(error) => {
                 return Err(unusable(format!(
                     "could not open a replication connection as role \"{role}\": {error}; check that role, \

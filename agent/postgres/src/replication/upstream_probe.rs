@@ -79,14 +79,8 @@ impl StreamInspector<'_> {
             .map_err(login_failure)?;
         let identity = upstream.identify().await.map_err(login_failure)?;
         // Without the standby's control file and WAL position, there is nothing to compare.
-        let Some((control, standby_position)) = self
-            .instance
-            .data_directory()
-            .control_data()
-            .ok()
-            .flatten()
-            .zip(request.from)
-        else {
+        let control = self.instance.data_directory().control_data().ok().flatten();
+        let (Some(control), Some(standby_position)) = (control, request.from) else {
             return Ok(UpstreamAnswer::Other);
         };
         if control.file.system_id != identity.system_id {
@@ -269,14 +263,15 @@ fn expand_placeholders(command: &str, file: &str, path: &str) -> String {
     let mut command_line = String::new();
     let mut rest = command.chars();
     while let Some(c) = rest.next() {
-        match (c, c == '%') {
-            (_, false) => command_line.push(c),
-            _ => match rest.next() {
-                Some('f') => command_line.push_str(file),
-                Some('p') => command_line.push_str(&pg_quote::shell_word(path)),
-                Some('%') => command_line.push('%'),
-                other => command_line.extend(std::iter::once('%').chain(other)),
-            },
+        if c != '%' {
+            command_line.push(c);
+            continue;
+        }
+        match rest.next() {
+            Some('f') => command_line.push_str(file),
+            Some('p') => command_line.push_str(&pg_quote::shell_word(path)),
+            Some('%') | None => command_line.push('%'),
+            Some(other) => command_line.extend(['%', other]),
         }
     }
     command_line

@@ -177,13 +177,11 @@ impl Walsender {
         while self.next().await? != b'W' {}
         let mut message = BytesMut::new();
         for catalog_xmin in catalog_xmins {
-            // The timestamp, `xmin` and its epoch are zero. `catalog_xmin` precedes its epoch.
-            let feedback = [&b"h"[..], &[0; 16], &catalog_xmin.rotate_left(32).to_be_bytes()].concat();
+            let feedback = feedback_message(*catalog_xmin);
             frontend::CopyData::new(feedback.as_slice())?.write(&mut message);
         }
         if let Some(flushed) = flushed {
-            // A status update has the written, flushed and applied positions, a timestamp, and whether to reply.
-            let status = [&b"r"[..], &flushed.0.to_be_bytes().repeat(3), &[0; 9]].concat();
+            let status = status_update(flushed);
             frontend::CopyData::new(status.as_slice())?.write(&mut message);
         }
         frontend::copy_done(&mut message);
@@ -207,6 +205,25 @@ impl Walsender {
     async fn next(&mut self) -> Result<u8, WalSenderError> {
         Ok(with_timeout("the server sent no further data", self.0.receive()).await??)
     }
+}
+
+/// Encodes hot standby feedback with only a `catalog_xmin`. The value 0 clears it.
+fn feedback_message(catalog_xmin: u64) -> Vec<u8> {
+    let mut message = vec![b'h'];
+    // The timestamp (8 bytes), `xmin` and its epoch (4 bytes each).
+    message.extend([0_u8; 16]);
+    // The 32-bit transaction ID precedes its epoch, so the halves of the 64-bit ID are swapped.
+    message.extend(catalog_xmin.rotate_left(32).to_be_bytes());
+    message
+}
+
+/// Encodes a standby status update that reports `lsn` as written, flushed and applied.
+fn status_update(lsn: Lsn) -> Vec<u8> {
+    let mut message = vec![b'r'];
+    message.extend(lsn.0.to_be_bytes().repeat(3));
+    // The timestamp (8 bytes), and the flag that requests a reply.
+    message.extend([0_u8; 9]);
+    message
 }
 
 async fn with_timeout<T>(why: &str, step: impl Future<Output = T>) -> Result<T, WalSenderError> {

@@ -2,6 +2,9 @@
 //!
 //! Changing `pg_hba.conf` only blocks new logins. Before a step such as the cutover of a major upgrade, the existing
 //! sessions must be terminated too.
+//!
+//! A *job* is a task that a scheduler such as `pg_cron` runs in a background worker. It can write, so it is terminated
+//! like a client.
 
 use crate::configuration::conf_text::sql_literal;
 use crate::configuration::hba::UPGRADE_ROLE;
@@ -20,6 +23,14 @@ const ACTION: &str = "terminate client sessions";
 /// How long the sessions may take to exit.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(1);
+
+/// Whether the server accepted clients under its previous configuration.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PreviousAccess {
+    Accepted,
+    Rejected,
+    Unknown,
+}
 
 /// A process in `pg_stat_activity`.
 struct ListedProcess {
@@ -52,19 +63,18 @@ impl Clients<'_> {
     }
 
     /// Terminates every client session and job, and waits until none is left. The postmaster must already reject new
-    /// ones. `admitted` is the result of [`Clients::admits_clients`] before that. If the server admitted clients, this
-    /// also waits until its job scheduler can start no more.
+    /// ones. If the server accepted clients before, this also waits until its job scheduler can start no more jobs.
     ///
     /// A client that connected earlier but has not yet sent its startup packet is subject to the old `pg_hba.conf`, and
     /// appears in no view. It is found among the postmaster's children instead. That also ends logins of standbys and
     /// agents, so it is not done if the old `pg_hba.conf` is known to reject clients too.
-    pub(crate) async fn terminate_clients(self, admitted: Option<bool>) -> Result<(), PgError> {
+    pub(crate) async fn terminate_clients(self, previous: PreviousAccess) -> Result<(), PgError> {
         let begun = Instant::now();
-        let postmaster = self.instance.process().pid().filter(|_| admitted != Some(false));
-        let postmaster = postmaster.and_then(Process::read);
-        let existing_children: Vec<Process> =
-            postmaster.map(|process| process.children()).unwrap_or_default();
-        let sql = self.terminate_clients_sql(admitted == Some(true));
+        let existing_children = match previous {
+            PreviousAccess::Accepted | PreviousAccess::Unknown => self.instance.process().children(),
+            PreviousAccess::Rejected => Vec::new(),
+        };
+        let sql = self.terminate_clients_sql(previous);
         loop {
             let rows = self
                 .instance
@@ -74,33 +84,26 @@ impl Clients<'_> {
             let processes = rows.read(ListedProcess::from_row)?;
             let clients = processes.iter().filter(|process| process.must_be_awaited).count();
             let listed: BTreeSet<i32> = processes.iter().map(|process| process.pid).collect();
-            let unidentified: Vec<&Process> = existing_children
-                .iter()
-                .filter(|process| !listed.contains(&process.pid) && !process.is_auxiliary())
-                .filter(|process| process.still_alive() && !process.is_one_of(&LAUNCHERS))
-                .collect();
-            for process in &unidentified {
-                // The process may already have exited.
-                let _ = kill(Pid::from_raw(process.pid), Signal::SIGTERM);
-            }
-            if clients == 0 && unidentified.is_empty() {
+            let unidentified = terminate_unlisted(&existing_children, &listed);
+            if clients == 0 && unidentified == 0 {
                 return Ok(());
             }
             if begun.elapsed() >= TERMINATION_TIMEOUT {
                 return Err(PgError::SessionsRemain {
-                    count: clients + unidentified.len(),
+                    count: clients + unidentified,
                 });
             }
             tokio::time::sleep(POLL).await;
         }
     }
 
-    /// Returns a query that selects each [`ListedProcess`] and terminates the clients. A rollout's session counts as
-    /// one, because it runs the user's statements.
+    /// Returns a query that selects each [`ListedProcess`] and terminates the clients. The session of a rollout (a
+    /// schema change) counts as one, because it runs the user's statements.
     ///
     /// The query also terminates logical replication consumers, which must continue on the other cluster of a major
     /// upgrade. They write nothing, so their exit is not awaited.
-    fn terminate_clients_sql(self, ran_jobs: bool) -> String {
+    fn terminate_clients_sql(self, previous: PreviousAccess) -> String {
+        let ran_jobs = previous == PreviousAccess::Accepted;
         let credentials = self.instance.credentials();
         let [agent, upgrade, replication, rewind] = [
             self.config.superuser.as_str(),
@@ -133,4 +136,19 @@ impl Clients<'_> {
         let over_tcp = |child: &Process| child.title().contains('(') && !child.is_one_of(&["walsender"]);
         children.filter(over_tcp).map(|child| child.pid).collect()
     }
+}
+
+/// Sends SIGTERM to those of the postmaster's `children` that may be logins in progress, because they are not `listed`
+/// in `pg_stat_activity`. Returns their number.
+fn terminate_unlisted(children: &[Process], listed: &BTreeSet<i32>) -> usize {
+    let unlisted: Vec<&Process> = children
+        .iter()
+        .filter(|process| !listed.contains(&process.pid) && !process.is_auxiliary())
+        .filter(|process| process.still_alive() && !process.is_one_of(&LAUNCHERS))
+        .collect();
+    for process in &unlisted {
+        // The process may already have exited.
+        let _ = kill(Pid::from_raw(process.pid), Signal::SIGTERM);
+    }
+    unlisted.len()
 }

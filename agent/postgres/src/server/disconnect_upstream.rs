@@ -111,10 +111,13 @@ impl Standby<'_> {
             return false;
         };
         let options = parse_conninfo(&conninfo);
-        parse_upstream(&conninfo).is_some_and(|upstream| !upstream.outside)
-            && options.get("user") == Some(&self.instance.credentials().replication_user)
-            && options.get("passfile") == Some(&passfile(self.config).display().to_string())
-            && !options.contains_key("password")
+        let is_cluster_member = parse_upstream(&conninfo).is_some_and(|upstream| !upstream.outside);
+        let uses_replication_role =
+            options.get("user") == Some(&self.instance.credentials().replication_user);
+        let uses_only_passfile = options.get("passfile")
+            == Some(&passfile(self.config).display().to_string())
+            && !options.contains_key("password");
+        is_cluster_member && uses_replication_role && uses_only_passfile
     }
 
     /// Terminates every WAL receiver and waits for its exit. One that is still connecting may have read the password,

@@ -50,12 +50,16 @@ impl Lifecycle<'_> {
 
     async fn start_inner(self, conf: &ServerConf) -> Result<(), PgError> {
         self.wait_until_data_dir_is_free().await?;
+        // The limits are the parameters, such as `max_connections`, that must not be lower on a standby than on its
+        // primary.
         if conf.lowers_limits
             && let Err(error) = self.instance.config_files().lower_limits(conf).await
         {
             tracing::warn!(%error, "could not apply the lowered settings; the previous values remain in effect");
         }
         self.prepare_start_async(conf).await?;
+        // After `pg_resetwal`, the repair runs the server in single-user mode without `standby.signal`, so prepare
+        // again.
         if self.repair_reset(conf).await? {
             self.prepare_start_async(conf).await?;
         }
@@ -107,6 +111,7 @@ impl Lifecycle<'_> {
             .run_blocking(|instance| instance.data_directory().forget_known_start())
             .await?;
         let pid = self.spawn_server(conf)?;
+        // `true` means that all earlier servers have stopped. The record lets a later agent find and kill this one.
         if let Err(source) = self.record_identity(pid, true, STARTUP_TIMEOUT).await {
             // The server serves no writes yet, and must not survive without a recorded identity.
             let killer = self.instance.killer();
@@ -125,34 +130,54 @@ impl Lifecycle<'_> {
     fn prepare_start(self, conf: &ServerConf) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
         self.make_data_dir_startable()?;
+        // The start overwrites the files that show whether the server has run as a primary without the agent.
         self.instance.data_directory().keep_evidence_of_outside_writes()?;
         self.remove_stale_locks()?;
         crate::replication::logical_slots::remove_damaged_own_slots(data_dir)?;
         self.prepare_socket_dir()?;
         self.instance.wal_files().record_wal_location()?;
-        crate::configuration::hba_repair::restore_ownership(data_dir);
-        self.instance.config_files().clean_auto_conf(conf)?;
-        // A restored directory has seeded this standby cluster, which replaces its source when it is promoted.
-        let isolation = data_dir.join(pg_conf_files::COPY_FILE);
-        if conf.standby_cluster && isolation.exists() {
-            os_account::remove_file(&isolation).map_err(PgError::file("remove", &isolation))?;
-        }
-        self.instance
-            .user_settings()
-            .disable_hba_entries_of_failed_start()?;
-        self.instance.user_settings().choose_settings(conf);
+        self.choose_configuration(conf)?;
         let control = self.instance.data_directory().existing_control()?;
         self.instance.logical_slots().prepare_slots(conf, &control)?;
         self.instance.config_files().write_configuration(conf)?;
-        crate::wal::timeline_marks::remove_appended(data_dir, control.file.timeline)?;
-        crate::wal::history_files::remove_trailing_placeholders(data_dir, control.file.newest_timeline())?;
-        crate::wal::fork_segments::remove_incomplete(data_dir, &control)?;
-        // A leftover `promote` file would promote the server, which must start as a standby.
-        super::promotion_record::PromotionRecord::remove(data_dir)?;
+        self.remove_timeline_leftovers(&control)?;
+        // `resumes_from` is the end of WAL of a primary that is restarted in place.
         match conf.resumes_from {
             Some(end) => self.require_unchanged_since_shutdown(&control, end),
             None => durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600).map(drop),
         }
+    }
+
+    /// Repairs the configuration files, and decides which of the operator's settings the next write includes. After a
+    /// failed start, those can be the last working ones.
+    fn choose_configuration(self, conf: &ServerConf) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
+        crate::configuration::hba_repair::restore_ownership(data_dir);
+        self.instance.config_files().clean_auto_conf(conf)?;
+        // This file turns off subscriptions and jobs in a restored directory. A standby cluster that was seeded from
+        // one needs them, because it replaces its source when it is promoted.
+        let isolation = data_dir.join(pg_conf_files::COPY_FILE);
+        if conf.standby_cluster && isolation.exists() {
+            os_account::remove_file(&isolation).map_err(PgError::file("remove", &isolation))?;
+        }
+        // This comes first, so that an invalid entry is not blamed on the other settings.
+        self.instance
+            .user_settings()
+            .disable_hba_entries_of_failed_start()?;
+        self.instance.user_settings().choose_settings(conf);
+        Ok(())
+    }
+
+    /// Removes what an interrupted promotion or timeline switch has left behind: temporary comments in history files,
+    /// placeholder history files, incomplete segments, and the request for the promotion.
+    fn remove_timeline_leftovers(self, control: &ControlData) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
+        crate::wal::timeline_marks::remove_appended(data_dir, control.file.timeline)?;
+        crate::wal::history_files::remove_trailing_placeholders(data_dir, control.file.newest_timeline())?;
+        crate::wal::fork_segments::remove_incomplete(data_dir, control)?;
+        // A leftover `promote` file would promote the server, which must start as a standby.
+        super::promotion_record::PromotionRecord::remove(data_dir)?;
+        Ok(())
     }
 
     /// Fails unless a server can start on the data directory, and kills the processes of an earlier one.

@@ -2,6 +2,13 @@
 //!
 //! The cluster assigns each promotion its own timeline number, so that two servers never write to the same timeline.
 //! See "Reserved timelines" in `docs/safety.md`.
+//!
+//! A *mark* is a comment in the new history file that identifies the promotion for which the timeline was reserved.
+//! PostgreSQL copies the parent's history file into the new one, so the mark is appended to the parent's file during
+//! the promotion, and removed from there afterward.
+//!
+//! The file also has the checkpoints and WAL flushes that surround a change of primary. The *control session* is the
+//! agent's persistent SQL connection.
 
 use super::promotion_record::PromotionRecord;
 use crate::configuration::reload::current_flush;
@@ -135,6 +142,7 @@ impl Promotion<'_> {
         Ok(postmaster.pid)
     }
 
+    /// Reserves the timeline, and then creates the `promote` file. The server acts on it once it is signaled.
     async fn request_promotion(
         self,
         reserved: TimelineId,
@@ -181,11 +189,9 @@ impl Promotion<'_> {
                 "pg_wal already contains a history file for that timeline; reserve a higher one",
             );
         }
-        let (skipped, files) = (
-            (current.0 + 1..reserved.0).map(TimelineId),
-            self.instance.wal_files(),
-        );
-        files.write_placeholders(skipped.filter(|id| !wal_files::history_path(data_dir, *id).exists()))?;
+        let skipped = (current.0 + 1..reserved.0).map(TimelineId);
+        let missing = skipped.filter(|id| !wal_files::history_path(data_dir, *id).exists());
+        self.instance.wal_files().write_placeholders(missing)?;
         if let Some(mark) = mark {
             timeline_marks::append(data_dir, current, reserved, mark)?;
         }

@@ -36,6 +36,16 @@ enum Purpose {
     },
 }
 
+impl Purpose {
+    /// Returns the consumers that have not been disconnected yet, and forgets them.
+    fn take_consumers(&mut self) -> Vec<i32> {
+        match self {
+            Purpose::Ordinary => Vec::new(),
+            Purpose::Switchover { consumers } => std::mem::take(consumers),
+        }
+    }
+}
+
 /// Watches a shutdown. Both writes by the server and a falling number of client backends count as progress.
 struct ShutdownProgress {
     writes: WriteProgress,
@@ -56,6 +66,11 @@ impl ShutdownProgress {
             self.fewest_clients = Some(count);
             self.writes.advance();
         }
+    }
+
+    /// Returns whether the shutdown has lasted long enough for the client backends to be counted.
+    fn is_slow(&self) -> bool {
+        self.fewest_clients.is_some()
     }
 
     fn clients_are_gone(&self) -> bool {
@@ -93,12 +108,13 @@ impl Lifecycle<'_> {
             .await
     }
 
-    async fn stop_with(self, mode: StopMode, stall: Duration, purpose: Purpose) -> Result<Stopped, PgError> {
+    async fn stop_with(
+        self,
+        mode: StopMode,
+        stall: Duration,
+        mut purpose: Purpose,
+    ) -> Result<Stopped, PgError> {
         let begun = Instant::now();
-        let (is_switchover, mut consumers) = match purpose {
-            Purpose::Ordinary => (false, Vec::new()),
-            Purpose::Switchover { consumers } => (true, consumers),
-        };
         let Some(postmaster) = self.instance.process().current() else {
             return self.stop_result();
         };
@@ -115,7 +131,7 @@ impl Lifecycle<'_> {
             if begun.elapsed() >= CONSUMER_GRACE {
                 self.instance
                     .process()
-                    .signal_children(&std::mem::take(&mut consumers), Signal::SIGTERM);
+                    .signal_children(&purpose.take_consumers(), Signal::SIGTERM);
             }
             // Once the shutdown is slow, start counting the client backends, and poll less often.
             let is_slow = begun.elapsed() >= SESSION_GRACE / 2;
@@ -123,15 +139,7 @@ impl Lifecycle<'_> {
                 progress.record_clients(self.count_clients());
             }
             let stalled = progress.writes.stalled_for(self.instance);
-            // Applications are waiting during a switchover, so give up sooner while client backends may remain.
-            // A postmaster that is stopped by a signal cannot even begin the shutdown.
-            let clients_delay_switchover = is_switchover && !progress.clients_are_gone();
-            let gives_up_sooner = clients_delay_switchover || (is_slow && self.postmaster_is_frozen());
-            let limit = if gives_up_sooner {
-                stall.min(SESSION_GRACE)
-            } else {
-                stall
-            };
+            let limit = self.stall_limit(stall, &purpose, &progress);
             if stalled >= limit {
                 return Err(self.stall_error(ACTION, limit));
             }
@@ -142,6 +150,19 @@ impl Lifecycle<'_> {
             tokio::time::sleep(if is_slow { SLOW_POLL } else { POLL }).await;
         }
         self.stop_result()
+    }
+
+    /// Returns how long the shutdown may make no progress: `stall`, or less if waiting is harmful or pointless.
+    fn stall_limit(self, stall: Duration, purpose: &Purpose, progress: &ShutdownProgress) -> Duration {
+        // Applications are waiting during a switchover, so give up sooner while client backends may remain.
+        let clients_delay_switchover =
+            matches!(purpose, Purpose::Switchover { .. }) && !progress.clients_are_gone();
+        // A postmaster that is stopped by a signal cannot even begin the shutdown.
+        if clients_delay_switchover || (progress.is_slow() && self.postmaster_is_frozen()) {
+            stall.min(SESSION_GRACE)
+        } else {
+            stall
+        }
     }
 
     fn shutdown_is_recorded(self) -> Result<bool, PgError> {

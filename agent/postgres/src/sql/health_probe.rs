@@ -121,6 +121,12 @@ pub struct SessionProbe {
     pub waiting_commit: Option<(String, Instant)>,
 }
 
+/// What an attempt of the [`CommitProbe`] has done.
+enum CommitAttempt {
+    Committed,
+    SkippedOnStandby,
+}
+
 /// Probes the server with a commit on a persistent session.
 #[derive(Default)]
 pub struct CommitProbe {
@@ -144,7 +150,9 @@ impl SessionProbe {
         since: Option<CommitProgress>,
         deadline: Duration,
     ) -> ProbeOutcome {
-        let previous = std::mem::take(self).waiting_commit;
+        // Clear the last results, so that a failed probe reports none.
+        let previous = self.waiting_commit.take();
+        *self = SessionProbe::default();
         let Some(pid) = instance.process().pid() else {
             return ProbeOutcome::NotApplicable;
         };
@@ -189,39 +197,33 @@ impl CommitProbe {
             self.session = None;
         }
         match result {
-            // The server is a standby, so nothing was committed.
-            Ok(false) => ProbeOutcome::NotApplicable,
-            Ok(true) => ProbeOutcome::Answered,
+            Ok(CommitAttempt::SkippedOnStandby) => ProbeOutcome::NotApplicable,
+            Ok(CommitAttempt::Committed) => ProbeOutcome::Answered,
             Err(error) => instance.health_probes().classify_probe(pid, Err(error)),
         }
     }
 
-    /// Commits a write on the postmaster `pid`, and returns true. On a standby, returns false without committing.
-    async fn commit(&mut self, instance: &Instance, pid: i32, deadline: Duration) -> Result<bool, PgError> {
+    /// Commits a write on the postmaster `pid`, unless that is a standby.
+    async fn commit(
+        &mut self,
+        instance: &Instance,
+        pid: i32,
+        deadline: Duration,
+    ) -> Result<CommitAttempt, PgError> {
         let session = cached_session(&mut self.session, instance, pid, &COMMIT_SETTINGS, deadline).await?;
         let is_standby: bool = session
             .value(ACTION, "SELECT pg_is_in_recovery()", deadline)
             .await?;
         if is_standby {
-            return Ok(false);
+            return Ok(CommitAttempt::SkippedOnStandby);
         }
-        if self
+        // Set up the agent's sequences on each new postmaster, and again after every `SETUP_INTERVAL`.
+        let is_setup_due = self
             .checked
-            .is_none_or(|(postmaster, at)| postmaster != pid || at.elapsed() >= SETUP_INTERVAL)
-        {
-            // Set up the agent's sequences on each new postmaster, and again after every `SETUP_INTERVAL`.
-            // `replace_tables` puts a view in place of the tables that pgctl 0.1 and 0.2 created.
+            .is_none_or(|(postmaster, at)| postmaster != pid || at.elapsed() >= SETUP_INTERVAL);
+        if is_setup_due {
             self.checked = Some((pid, Instant::now()));
-            let setup = async {
-                heartbeat::create_sequences(session).await?;
-                heartbeat::replace_tables(session).await
-            };
-            match setup.await {
-                Err(error) if error.is_statement_error() => {
-                    tracing::warn!(%error, "could not set up the commit probe")
-                }
-                other => other?,
-            }
+            set_up_sequences(session).await?;
         }
         // Store the time of the previous commit, or the current time if there is none. The query also returns the
         // current time, for the next commit.
@@ -234,7 +236,7 @@ impl CommitProbe {
         );
         let row = session.rows(ACTION, &commit_sql, deadline).await?.one()?;
         self.previous = Some(row.get("now_micros")?);
-        Ok(true)
+        Ok(CommitAttempt::Committed)
     }
 }
 
@@ -297,6 +299,22 @@ impl HealthProbes<'_> {
             }
             Err(error) => ProbeOutcome::NoResponse(error.to_string()),
         }
+    }
+}
+
+/// Creates the sequences that the commit probe writes to. A statement that the server rejects is only logged.
+async fn set_up_sequences(session: &Session) -> Result<(), PgError> {
+    let setup = async {
+        heartbeat::create_sequences(session).await?;
+        // This puts a view in place of the tables that pgctl 0.1 and 0.2 created.
+        heartbeat::replace_tables(session).await
+    };
+    match setup.await {
+        Err(error) if error.is_statement_error() => {
+            tracing::warn!(%error, "could not set up the commit probe");
+            Ok(())
+        }
+        other => other,
     }
 }
 

@@ -73,6 +73,26 @@ struct Readings {
     interpreted: Option<Server>,
 }
 
+impl Readings {
+    fn from_baseline(baseline: Baseline) -> Readings {
+        Readings {
+            disk: baseline.disk,
+            response: Response::Status(Box::new(baseline.status)),
+            interpreted: Some(baseline.server),
+        }
+    }
+}
+
+/// The parts of an observation that depend on whether the server is a primary or a standby.
+struct RoleDetails {
+    /// The primary's logical slots that a standby lacks.
+    missing_slots: MissingSlots,
+    /// The slots on disk, without a standby's incomplete copies.
+    slot_names: Option<Vec<String>>,
+    /// The parameters that the operator has lowered on a primary.
+    lowered: Vec<String>,
+}
+
 /// State that is kept between observations. Where a field stores a process ID, its fact holds only for that postmaster.
 #[derive(Default)]
 pub(crate) struct ObservationCache {
@@ -181,8 +201,8 @@ impl Observer<'_> {
         self.observe_within(PLEDGE_QUERY_TIMEOUT, None).await
     }
 
-    /// Observes the disk and the server, unless their state is `confirmed`, and combines the results. `timeout` limits
-    /// the server's response.
+    /// Observes the disk and the server, and combines the results. `timeout` limits the server's response. If
+    /// `confirmed` is given, it is an earlier observation that still holds, and nothing is read again.
     async fn observe_within(self, timeout: Duration, confirmed: Option<Baseline>) -> PgObservation {
         // Unless a job is working on the data directory, look for a server that an earlier agent or an operator
         // started.
@@ -194,11 +214,7 @@ impl Observer<'_> {
             response,
             interpreted,
         } = match confirmed {
-            Some(baseline) => Readings {
-                disk: baseline.disk,
-                response: Response::Status(Box::new(baseline.status)),
-                interpreted: Some(baseline.server),
-            },
+            Some(baseline) => Readings::from_baseline(baseline),
             None => Box::pin(self.read_all(timeout)).await,
         };
         let status = response.status();
@@ -211,29 +227,16 @@ impl Observer<'_> {
         });
         let socket_only = status.is_some_and(|status| status.socket_only);
         let server = self.determine_state(&response, interpreted, &disk);
-        // Add what depends on the role: why a standby is not streaming, which of the primary's logical slots it lacks,
-        // and which limits the operator has lowered on a primary.
         let not_streaming = self
             .instance
             .stream_inspector()
             .not_streaming(&server, standby_status)
             .await;
-        let missing_slots = match &server {
-            Server::Standby(_) => self.instance.slot_copies().missing(self.instance.process().pid()),
-            _ => MissingSlots::default(),
-        };
-        let mut slot_names = disk.slot_names;
-        if !matches!(server, Server::Primary(_))
-            && let Some((names, control)) = slot_names.as_mut().zip(disk.control.as_ref())
-        {
-            self.instance
-                .slots()
-                .omit_incomplete_copies(names, control.segment_size);
-        }
-        let lowered = match &server {
-            Server::Primary(_) => self.memory.lowered.lock().clone(),
-            _ => Vec::new(),
-        };
+        let RoleDetails {
+            missing_slots,
+            slot_names,
+            lowered,
+        } = self.role_details(&server, &disk);
         let (pending_restart, pending_restart_age_ms) = self.pending_restart(&lowered);
         let last_error = self.last_error(&server, disk.unexpected_exit);
         PgObservation {
@@ -273,6 +276,27 @@ impl Observer<'_> {
             timeline_marks: disk.timeline_marks,
             files_deleted: disk.files_deleted,
         }
+    }
+
+    fn role_details(self, server: &Server, disk: &DiskObservation) -> RoleDetails {
+        let mut details = RoleDetails {
+            missing_slots: MissingSlots::default(),
+            slot_names: disk.slot_names.clone(),
+            lowered: Vec::new(),
+        };
+        if matches!(server, Server::Primary(_)) {
+            details.lowered = self.memory.lowered.lock().clone();
+            return details;
+        }
+        if matches!(server, Server::Standby(_)) {
+            details.missing_slots = self.instance.slot_copies().missing(self.instance.process().pid());
+        }
+        if let Some((names, control)) = details.slot_names.as_mut().zip(disk.control.as_ref()) {
+            self.instance
+                .slots()
+                .omit_incomplete_copies(names, control.segment_size);
+        }
+        details
     }
 
     /// Determines the server's state: from a job such as a rewind, else from the status query or its failure, else from
@@ -392,7 +416,8 @@ impl Observer<'_> {
             .max(self.instance.wal_files().diverged_timeline())
     }
 
-    /// Returns the marks of the timelines from `from` on, or `None` if they cannot be read in time.
+    /// Returns the marks of the timelines from `from` on, or `None` if they cannot be read in time. A *mark* is a
+    /// comment in a history file that identifies the promotion for which the cluster reserved the timeline.
     pub async fn timeline_marks(self, from: TimelineId, reached: TimelineId) -> Option<TimelineMarks> {
         let read = self
             .instance
@@ -462,6 +487,15 @@ impl Observer<'_> {
             .map_err(|error| PgError::unexpected(action, error))?;
         let status: StatusRow = serde_json::from_str(json)
             .map_err(|error| PgError::unexpected(action, format!("could not parse the response: {error}")))?;
+        self.handle_status(postmaster, &status);
+        if query_pending_restart {
+            self.refresh_pending_restart(postmaster, begun, &status);
+        }
+        Ok(status)
+    }
+
+    /// Records what a successful status query proves about `postmaster`, and terminates an outdated WAL receiver.
+    fn handle_status(self, postmaster: i32, status: &StatusRow) {
         self.memory.connected.store(postmaster, Ordering::SeqCst);
         self.instance.user_settings().record_successful_start();
         if !status.standby {
@@ -472,7 +506,7 @@ impl Observer<'_> {
             .memory
             .receiver
             .lock()
-            .outdated_receiver(&status, Instant::now());
+            .outdated_receiver(status, Instant::now());
         if let Some(pid) = outdated {
             tracing::info!(
                 pid,
@@ -480,23 +514,22 @@ impl Observer<'_> {
             );
             self.instance.standby().terminate_receiver(pid);
         }
-        // A restored server is caught up at its target, although it has later WAL on disk.
-        let at_target = status.paused == Some(true) && status.has_target == Some(true);
-        // Any other standby has replayed the WAL on its disk once it has begun to receive WAL or waits for more.
-        if status.standby && (status.receive.is_some() || status.waits_for_wal() || at_target) {
+        if is_caught_up_standby(status) {
             self.memory.caught_up.store(postmaster, Ordering::SeqCst);
         }
-        if query_pending_restart {
-            let settings = status.pending_restart.clone().unwrap_or_default();
-            self.memory.pending.store_settings(postmaster, begun, settings);
-            let running = RunningCode {
-                postmaster,
-                version: status.version,
-                preloaded: status.preloaded.clone().unwrap_or_default(),
-            };
-            inspect_in_background(self.instance, running);
-        }
-        Ok(status)
+    }
+
+    /// Stores the settings that wait for a restart, from a query that began at `begun`, and starts a search for updated
+    /// binaries.
+    fn refresh_pending_restart(self, postmaster: i32, begun: Instant, status: &StatusRow) {
+        let settings = status.pending_restart.clone().unwrap_or_default();
+        self.memory.pending.store_settings(postmaster, begun, settings);
+        let running = RunningCode {
+            postmaster,
+            version: status.version,
+            preloaded: status.preloaded.clone().unwrap_or_default(),
+        };
+        inspect_in_background(self.instance, running);
     }
 
     async fn observe_server(self, timeout: Duration) -> Response {
@@ -563,6 +596,14 @@ impl Observer<'_> {
         };
         tokio::time::timeout(DISK_TIMEOUT, access).await.ok().flatten()
     }
+}
+
+/// Returns whether the server is a standby that has replayed the WAL that was on its disk at its start.
+fn is_caught_up_standby(status: &StatusRow) -> bool {
+    // A restored server is caught up at its target, although it has later WAL on disk.
+    let at_target = status.paused == Some(true) && status.has_target == Some(true);
+    // Any other standby has replayed the WAL on its disk once it has begun to receive WAL or waits for more.
+    status.standby && (status.receive.is_some() || status.waits_for_wal() || at_target)
 }
 
 fn disk_is_silent() -> Server {

@@ -2,6 +2,9 @@
 //!
 //! One procedure creates the roles, sets new passwords and repairs damage: it reads the catalogs, and changes only what
 //! differs. It never waits for a synchronous standby, because none may be able to log in until it has finished.
+//!
+//! A *verifier* is the SCRAM hash of a password. The *control session* is the agent's persistent connection to its
+//! server.
 
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::configuration::hba::UPGRADE_ROLE;
@@ -46,6 +49,11 @@ impl Verifier {
             hash: postgres_protocol::password::scram_sha_256(password.expose().as_bytes()),
             stored_on: None,
         }
+    }
+
+    /// Records that the role has this hash on `postmaster`. Returns whether that is the first time on this server.
+    fn record_stored_on(&mut self, postmaster: Option<i32>) -> bool {
+        std::mem::replace(&mut self.stored_on, postmaster) != postmaster
     }
 }
 
@@ -132,13 +140,12 @@ impl Roles<'_> {
         let postmaster = self.instance.process().pid();
         let privileges = self.privileges(role);
         let (found, lacking) = self.inspect(session, role.name, &privileges).await?;
-        let has_log_setting = found
-            .iter()
-            .flat_map(|state| &state.settings)
-            .any(|(_, setting)| setting.starts_with("log_statement="));
+        let has_log_setting = found.as_ref().is_some_and(sets_log_statement);
         let mut faults = RoleFault::find(found.as_ref(), &verifier.hash, role.replicates);
         if !faults.is_empty() {
-            if found.is_some_and(|found| found.superuser) || role.name == self.config.superuser {
+            let is_superuser =
+                found.is_some_and(|found| found.superuser) || role.name == self.config.superuser;
+            if is_superuser {
                 return Err(PgError::RoleIsSuperuser {
                     role: role.name.to_owned(),
                 });
@@ -147,14 +154,16 @@ impl Roles<'_> {
                 .await?;
         }
         // Setting a password for the first time on this server is no repair.
-        if std::mem::replace(&mut verifier.stored_on, postmaster) != postmaster {
+        let is_first_time = verifier.record_stored_on(postmaster);
+        if is_first_time {
             faults.retain(|fault| *fault != RoleFault::Password);
         }
         if !faults.is_empty() {
             let faults: Vec<String> = faults.iter().map(RoleFault::describe).collect();
             repairs.push(format!("repaired role \"{}\" ({})", role.name, faults.join(", ")));
         }
-        // The other voters query the primary as this role every second. An operator's own `log_statement` stays.
+        // The other agents probe the primary as this role every second, which must not fill its log. An operator's own
+        // `log_statement` stays.
         if role.rewinds && !has_log_setting {
             self.query(session, &disable_logging_sql(role)).await?;
         }
@@ -268,7 +277,9 @@ impl Roles<'_> {
 #[must_use]
 pub fn upgrade_role_sql(password: &str) -> String {
     let verifier = sql_literal(&postgres_protocol::password::scram_sha_256(password.as_bytes()));
-    // Settings of a role override those of a database, in replication workers too.
+    // Give the role the agent's session settings, except for the search path and the output formats. Settings of a role
+    // override those of a database, in replication workers too. The version `u32::MAX` selects the parameters of all
+    // versions.
     let overrides = overrides(u32::MAX, &[Group::SearchPath, Group::Output]).join(";");
     // The initial copy of a table would convert its rows from `client_encoding`, although they arrive converted.
     // An older version lacks some parameters, and `pg_dumpall` writes an empty list of libraries as invalid SQL.
@@ -281,6 +292,12 @@ pub fn upgrade_role_sql(password: &str) -> String {
          ALTER ROLE {UPGRADE_ROLE} SET client_encoding = SQL_ASCII; \
          ALTER ROLE {UPGRADE_ROLE} WITH LOGIN SUPERUSER REPLICATION PASSWORD {verifier}"
     )
+}
+
+fn sets_log_statement(role: &RoleState) -> bool {
+    role.settings
+        .iter()
+        .any(|(_, setting)| setting.starts_with("log_statement="))
 }
 
 /// Returns the statements that keep the queries of `role` out of the server log.

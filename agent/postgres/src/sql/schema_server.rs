@@ -71,17 +71,18 @@ impl SchemaServer for Instance {
         settings: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Box<dyn SqlSession>, SqlError>> {
         Box::pin(async move {
+            // The agent overrides the database's and the role's settings in its sessions, except for these groups. A
+            // user's statements run with the user's own settings.
             let keep = match role {
                 SqlRole::Agent => vec![Group::Output],
                 SqlRole::RolloutReader => OF_USER.to_vec(),
                 SqlRole::Rollout => [&OF_USER[..], &[Group::LoginBlock]].concat(),
             };
             let mut startup = self.sessions().overrides(&keep);
-            let executes_steps = role == SqlRole::Rollout;
             let (name, application) = match role {
                 SqlRole::Agent => (self.config().superuser.as_str(), AGENT_APPLICATION),
                 SqlRole::Rollout | SqlRole::RolloutReader => {
-                    let role = self.rollout_role().ok_or_else(|| SqlError {
+                    let name = self.rollout_role().ok_or_else(|| SqlError {
                         code: Some(SqlState::INSUFFICIENT_PRIVILEGE.code().to_owned()),
                         message: "rollout.role is not set in this node's configuration".to_owned(),
                     })?;
@@ -89,9 +90,9 @@ impl SchemaServer for Instance {
                         // An agent that dies must not leave a statement behind that runs for hours.
                         startup.push("client_connection_check_interval=1000");
                     }
-                    match executes_steps {
-                        true => (role, ROLLOUT_APPLICATION),
-                        false => (role, AGENT_APPLICATION),
+                    match role {
+                        SqlRole::Rollout => (name, ROLLOUT_APPLICATION),
+                        _ => (name, AGENT_APPLICATION),
                     }
                 }
             };
@@ -161,6 +162,7 @@ impl SchemaServer for Instance {
         ready.count() as u64
     }
 
+    /// Returns the free and total bytes of the volume with less free space: that of the data directory or of `pg_wal`.
     fn disk_space(&self) -> Option<(u64, u64)> {
         let data = &self.config().data_dir;
         [data.clone(), data.join("pg_wal")]

@@ -81,27 +81,7 @@ impl Session {
         });
         let (client, mut connection) = match tokio::time::timeout(deadline, connecting).await {
             Ok(Ok(pair)) => pair,
-            Ok(Err(error)) if error.is_not_ready() => {
-                return Err(PgError::NotReady {
-                    to,
-                    why: error.to_string(),
-                });
-            }
-            Ok(Err(error)) => {
-                return Err(PgError::Connect {
-                    to,
-                    why: error.to_string(),
-                    cause: error
-                        .sqlstate()
-                        .map(|code| ServerCause::new(code, &error.to_string())),
-                    answered: error.sqlstate().is_some()
-                        || (tls_error_is_answer
-                            && matches!(
-                                error,
-                                pg_client::Error::Tls(_) | pg_client::Error::HandshakeAborted(_)
-                            )),
-                });
-            }
+            Ok(Err(error)) => return Err(login_error(&error, to, tls_error_is_answer)),
             Err(_) => {
                 let why = format!("no response from {to}; the server may be hung");
                 return Err(PgError::Deadline {
@@ -274,6 +254,26 @@ impl Session {
     }
 }
 
+/// Converts the error of a login to the server `to`. See [`Session::open_classifying`] for `tls_error_is_answer`.
+fn login_error(error: &pg_client::Error, to: String, tls_error_is_answer: bool) -> PgError {
+    let why = error.to_string();
+    if error.is_not_ready() {
+        return PgError::NotReady { to, why };
+    }
+    let cause = error.sqlstate().map(|code| ServerCause::new(code, &why));
+    let is_tls_error = matches!(
+        error,
+        pg_client::Error::Tls(_) | pg_client::Error::HandshakeAborted(_)
+    );
+    let answered = cause.is_some() || (tls_error_is_answer && is_tls_error);
+    PgError::Connect {
+        to,
+        why,
+        cause,
+        answered,
+    }
+}
+
 fn server_cause(error: &tokio_postgres::Error) -> Option<ServerCause> {
     Some(ServerCause::new(error.code()?.code(), &error_message(error)))
 }
@@ -336,7 +336,8 @@ impl Sessions<'_> {
             .await
     }
 
-    /// Returns the overrides for this server's version, without the groups in `keep`.
+    /// Returns the startup options (`name=value`) that shield a session from the settings of the server, the database
+    /// and the role. The settings of the groups in `keep` are not overridden.
     pub(crate) fn overrides(self, keep: &[Group]) -> Vec<&'static str> {
         pg_client::settings::overrides(self.binaries.major(), keep)
     }

@@ -18,8 +18,9 @@ use crate::{PgError, WalArchiver, data_directory::durable_file, wal::timeline_ma
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use pg_client::{Row, RowError};
-use pg_formats::TimelineId;
+use pg_formats::{SystemId, TimelineId};
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 const ACTION: &str = "archive the timeline history files";
@@ -123,15 +124,9 @@ impl WalArchiver<'_> {
     ///
     /// Fails if the server stops or does not respond, or if `pg_wal` cannot be written. The call can be repeated.
     pub async fn archive_history_files(self, first: TimelineId, current: TimelineId) -> Result<(), PgError> {
-        // An agent that died during the promotion has left its mark in the parent's file.
-        let remove_marks = move |instance: &crate::Instance| {
-            let history = wal_files::history(instance.data_dir(), current);
-            let parent = history.ok().and_then(|it| it.switches.last().copied());
-            parent.map_or(Ok(()), |it| {
-                timeline_marks::remove_appended(instance.data_dir(), it.timeline)
-            })
-        };
-        self.instance.run_blocking(remove_marks).await?;
+        self.instance
+            .run_blocking(move |instance| remove_mark_from_parent(instance.data_dir(), current))
+            .await?;
         if !self.instance.user_settings().has_external_archive() {
             return Ok(());
         }
@@ -150,17 +145,25 @@ impl WalArchiver<'_> {
             .await?
             .file
             .system_id;
-        // Read the highest timeline that an earlier primary has recorded as completed. A record that an operator has
-        // spoiled counts as none, and is replaced below.
         let role = self.instance.credentials().replication_user;
+        let recorded = read_record(&session, &role, system_id).await?;
+        self.queue_and_wait(&session, first, recorded, current).await?;
+        // Record the completion for later primaries.
         let sql = format!(
-            "SELECT split_part(setting, '/', 2) FROM pg_roles, unnest(rolconfig) setting \
-             WHERE rolname = {} AND starts_with(setting, '{RECORD_PARAMETER}={system_id}/') \
-             AND split_part(setting, '/', 2) ~ '^[0-9]{{1,9}}$'",
-            sql_literal(&role)
+            "ALTER ROLE {} SET {RECORD_PARAMETER} = '{system_id}/{current}'",
+            quote_name(&role)
         );
-        let recorded: Option<TimelineId> = session.optional_value(ACTION, &sql, SQL_TIMEOUT).await?;
-        // Queue the files that the archive may lack, and poll until each one is done.
+        session.execute(ACTION, &sql, SQL_TIMEOUT).await
+    }
+
+    /// Queues the files that the archive may lack, and polls until each one is done.
+    async fn queue_and_wait(
+        self,
+        session: &Session,
+        first: TimelineId,
+        recorded: Option<TimelineId>,
+        current: TimelineId,
+    ) -> Result<(), PgError> {
         let mut pending_files = self
             .instance
             .run_blocking(move |this| {
@@ -172,7 +175,7 @@ impl WalArchiver<'_> {
         while !pending_files.is_empty() {
             tokio::time::sleep(pause).await;
             pause = (pause + FIRST_POLL).min(LONGEST_POLL);
-            let archiver = read_archiver(&session).await?;
+            let archiver = read_archiver(session).await?;
             pending_files = self
                 .instance
                 .run_blocking(move |this| {
@@ -181,12 +184,7 @@ impl WalArchiver<'_> {
                 })
                 .await?;
         }
-        // Record the completion for later primaries.
-        let sql = format!(
-            "ALTER ROLE {} SET {RECORD_PARAMETER} = '{system_id}/{current}'",
-            quote_name(&role)
-        );
-        session.execute(ACTION, &sql, SQL_TIMEOUT).await
+        Ok(())
     }
 
     /// Lists the history files that the archive may lack, and writes the placeholders among them. The files up to
@@ -203,8 +201,7 @@ impl WalArchiver<'_> {
         for timeline in (2..current.0).map(TimelineId) {
             // An earlier run may have left a file in the queue that another primary has archived since.
             let was_queued = self.withdraw(timeline)?;
-            // This is false if nothing is recorded, because `None` sorts first.
-            if Some(timeline) <= recorded {
+            if recorded.is_some_and(|recorded| timeline <= recorded) {
                 continue;
             }
             let exists = wal_files::history_path(data_dir, timeline).exists();
@@ -284,6 +281,32 @@ impl WalArchiver<'_> {
             }
         }
     }
+}
+
+/// A promotion temporarily appends a *mark*, a comment that identifies it, to the history file of the parent of
+/// `current`. Removes the mark that an agent has left there if it died meanwhile.
+fn remove_mark_from_parent(data_dir: &Path, current: TimelineId) -> Result<(), PgError> {
+    let history = wal_files::history(data_dir, current);
+    match history.ok().and_then(|it| it.switches.last().copied()) {
+        Some(parent) => timeline_marks::remove_appended(data_dir, parent.timeline),
+        None => Ok(()),
+    }
+}
+
+/// Reads the highest timeline that an earlier primary has recorded as completed in the settings of `role`. A record
+/// that an operator has spoiled counts as none, and is replaced on completion.
+async fn read_record(
+    session: &Session,
+    role: &str,
+    system_id: SystemId,
+) -> Result<Option<TimelineId>, PgError> {
+    let sql = format!(
+        "SELECT split_part(setting, '/', 2) FROM pg_roles, unnest(rolconfig) setting \
+         WHERE rolname = {} AND starts_with(setting, '{RECORD_PARAMETER}={system_id}/') \
+         AND split_part(setting, '/', 2) ~ '^[0-9]{{1,9}}$'",
+        sql_literal(role)
+    );
+    session.optional_value(ACTION, &sql, SQL_TIMEOUT).await
 }
 
 async fn read_archiver(session: &Session) -> Result<ArchiverStats, PgError> {

@@ -1,5 +1,10 @@
 //! Finds and sets aside the timelines that a standby knows of but has not entered, so that a promotion's history names
 //! the timeline on which the WAL really ends. See "Timelines that were never entered" in `docs/safety.md`.
+//!
+//! A standby learns of a timeline by fetching its history file, possibly before it has the WAL up to the switch. To
+//! *set aside* such a timeline is to remove its segments and rename its history file. A *placeholder* history file
+//! describes no switch, and only stands in for a skipped timeline ID. `reserved` is the timeline that the cluster has
+//! assigned to the promotion.
 
 use super::history_files::{is_placeholder, status_path};
 use super::wal_files::{self, history_path, parse_segment_name, pg_wal_dir};
@@ -121,6 +126,7 @@ fn set_aside(data_dir: &Path, current: TimelineId, segment_size: u64) -> Result<
         for status in ["ready", "done"] {
             durable_file::remove(&status_path(data_dir, timeline, status))?;
         }
+        // A real history file is kept under another name. The removal below then finds nothing.
         if !is_placeholder(data_dir, timeline) {
             os_account::rename(&path, path.with_extension("unreachable"))
                 .map_err(PgError::file("rename", &path))?;

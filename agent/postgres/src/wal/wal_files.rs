@@ -145,9 +145,12 @@ pub fn is_partial_record(
     // page or ends where the remaining length in that page's header says.
     let (record_start, last_page_start) = (first_byte(start.0), end.lsn.0 - page_size);
     let claimed_end = end_by_length(record_start, record_start.0);
-    claimed_end > Some(end.lsn)
-        && (record_start.0 > last_page_start
-            || claimed_end == end_by_length(first_byte(last_page_start), last_page_start + REMAINING_LENGTH))
+    if claimed_end.is_none_or(|claimed_end| claimed_end <= end.lsn) {
+        return false;
+    }
+    let starts_on_last_page = record_start.0 > last_page_start;
+    starts_on_last_page
+        || claimed_end == end_by_length(first_byte(last_page_start), last_page_start + REMAINING_LENGTH)
 }
 
 /// Returns the end of a record of `length` bytes that starts at `start`, including the page headers that it spans.

@@ -109,15 +109,24 @@ impl LocalCopy {
             for found in fs::read_dir(path)? {
                 let found = found?;
                 let kind = found.file_type()?;
-                let keep = match found.file_name().to_str().and_then(|name| wanted.get(name)) {
+                let wants_directory = found
+                    .file_name()
+                    .to_str()
+                    .and_then(|name| wanted.get(name))
+                    .copied();
+                let keep = match wants_directory {
+                    // The source lists a tablespace's link as a directory.
                     Some(true) => kind.is_dir() || (keeps_links && kind.is_symlink()),
                     Some(false) => kind.is_file(),
                     None => false,
                 };
-                match (keep, kind.is_dir()) {
-                    (true, _) => {}
-                    (false, true) => fs::remove_dir_all(found.path())?,
-                    (false, false) => fs::remove_file(found.path())?,
+                if keep {
+                    continue;
+                }
+                if kind.is_dir() {
+                    fs::remove_dir_all(found.path())?;
+                } else {
+                    fs::remove_file(found.path())?;
                 }
             }
             let mut directories = entries.iter().filter(|entry| entry.is_directory);

@@ -122,6 +122,8 @@ impl DataCopy<'_> {
         progress: &(impl Fn(u64, Option<u64>) + Sync),
     ) -> Result<(), PgError> {
         let source = Source::open(self.instance.remote_servers().open_source(from).await?).await?;
+        // Keep the source from removing WAL that the copy needs. This must precede the checkpoint at which the copy
+        // begins.
         let mut retention = Box::pin(WalRetention::begin(self.instance, from)).await?;
         source.request_checkpoint().await?;
         let start = source.checkpoint().await?;
@@ -133,13 +135,7 @@ impl DataCopy<'_> {
             verifies_checksums: start.has_checksums && !self.copy_found_damage(),
             fetched: AtomicU64::new(0),
         };
-        // `mirror` removes from a local directory whatever is not in the given list, and creates the listed
-        // subdirectories. Do that for the top-level directory (the empty path), and empty the local `pg_wal`.
-        transfer
-            .local
-            .mirror(String::new(), transfer.list("").await?)
-            .await?;
-        transfer.local.mirror("pg_wal".to_owned(), Vec::new()).await?;
+        transfer.prepare_top_level().await?;
         // Copy the data files, and concurrently the WAL from the segment that contains the checkpoint's redo position.
         let mut next_segment = Lsn(start.redo.0 - start.redo.0 % start.segment_size);
         let files = async {
@@ -213,6 +209,15 @@ impl Transfer {
                 && !is_omitted(&entry.path, |name| names.contains(name))
         });
         Ok(entries)
+    }
+
+    /// Gives the copy the source's top-level directories, removes its other top-level entries, and empties its
+    /// `pg_wal`.
+    async fn prepare_top_level(&self) -> Result<(), PgError> {
+        // `mirror` removes from a local directory whatever is not in the given list, and creates the listed
+        // subdirectories. The empty path is the data directory itself.
+        self.local.mirror(String::new(), self.list("").await?).await?;
+        self.local.mirror("pg_wal".to_owned(), Vec::new()).await
     }
 
     /// Links the tablespaces, creates the source's directories, removes what the source does not have, and returns the

@@ -1,4 +1,9 @@
 //! Computes the value of each managed setting, topic by topic.
+//!
+//! A *managed* setting is one whose value the agent decides, and writes to its own configuration file. Each has a
+//! reason, which is shown to an operator who has set another value. `config` is the node's fixed configuration, `conf`
+//! the currently desired state of the server, and `user_settings` are the operator's values. The *upstream* is the
+//! server that a standby replicates from.
 
 use super::{
     CLIENTS_PARAMETER, REASON_CAPACITY, RESTORE_COMMAND_RELOAD_VERSION, SLOT_SYNC_VERSION,

@@ -133,7 +133,7 @@ impl CopyState {
     }
 }
 
-/// Whether a standby is meant to stream from another standby.
+/// Whether a standby is meant to stream from another standby. A cascading standby can be excluded from getting copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cascading {
     Never,
@@ -202,8 +202,8 @@ impl LogicalSlots<'_> {
             .is_none_or(|last| last.postmaster != postmaster || last.at.elapsed() >= interval)
     }
 
-    /// On a standby of `primary`, makes, advances and drops the copies of its logical slots. The copies of `recorded`
-    /// slots are kept even if the primary lacks them.
+    /// On a standby of `primary`, which is on `timeline`, makes, advances and drops the copies of its logical slots.
+    /// `recorded` names the slots that the cluster state lists. Their copies are kept even if the primary lacks them.
     ///
     /// # Errors
     /// Returns the first failure. The next comparison tries again.
@@ -219,6 +219,7 @@ impl LogicalSlots<'_> {
             postmaster,
             at: Instant::now(),
         });
+        // While this standby has yet to follow the primary, the comparison is repeated at the short interval.
         self.state().is_changing = true;
         let Some(is_cascading) = self.counts_as_cascading(primary, cascading) else {
             return Ok(());
@@ -229,6 +230,7 @@ impl LogicalSlots<'_> {
             .sessions()
             .slot_session(postmaster, SQL_TIMEOUT)
             .await?;
+        // A primary, or a server that cannot have logical slots, has nothing to compare.
         let Some(standby) = self.describe_standby(&session, is_cascading).await? else {
             self.state().compared_postmaster = postmaster;
             return Ok(());
@@ -249,6 +251,7 @@ impl LogicalSlots<'_> {
         };
         {
             let mut state = self.state();
+            // The server has stopped following this primary meanwhile.
             if state.resets != resets {
                 return Ok(());
             }
@@ -270,6 +273,9 @@ impl LogicalSlots<'_> {
     }
 
     /// Changes the copies as `comparison` has planned. `session` is local, and `source` is connected to `primary`.
+    ///
+    /// Only a failure to drop a copy ends this early. After any other, the remaining steps run, and the first error is
+    /// returned.
     async fn execute_plan(
         self,
         comparison: Comparison,
@@ -288,21 +294,15 @@ impl LogicalSlots<'_> {
         let mut result = Ok(());
         if standby.method == Method::Native {
             // This precedes the drops, so that the catalog rows are retained throughout.
-            let waiting = if plan.has_spare_slot {
-                &plan.create[..]
-            } else {
-                &[]
-            };
-            result = self.provide_horizon(session, source, &originals, waiting).await;
-            for copy in &plan.ahead {
-                result = result.and(self.advance_original(primary, copy).await);
-            }
+            result = self
+                .assist_native_sync(&plan, &originals, session, source, primary)
+                .await;
         }
         drop_copies(session, &plan).await?;
         result = result.and(match standby.method {
             Method::Native => {
                 if plan.wakes_worker {
-                    // It sleeps for up to 30 s if the slots were idle.
+                    // PostgreSQL's slot synchronization worker sleeps for up to 30 s if the slots were idle.
                     self.signal_sync_worker(Signal::SIGUSR1);
                 }
                 Ok(())
@@ -313,9 +313,35 @@ impl LogicalSlots<'_> {
         for slot in &plan.advance {
             result = result.and(self.advance(slot).await);
         }
-        // A copy may have missed a vacuum of the catalog while the server was down, so it counts only once advanced.
-        if result.is_ok() || standby.method != Method::Files {
+        // A copy of files may have missed a vacuum of the catalog while the server was down, so it counts only once
+        // advanced.
+        let has_unverified_copies = standby.method == Method::Files && result.is_err();
+        if !has_unverified_copies {
             self.state().compared_postmaster = postmaster;
+        }
+        result
+    }
+
+    /// Removes the obstacles to PostgreSQL's own synchronization. A temporary slot, the *horizon*, retains the catalog
+    /// rows and WAL that the missing copies need, and originals that are behind their copies are advanced. Returns the
+    /// first error, after trying all of that.
+    async fn assist_native_sync(
+        self,
+        plan: &SlotSyncPlan,
+        originals: &[LogicalSlot],
+        session: &Session,
+        source: &Session,
+        primary: &Upstream,
+    ) -> Result<(), PgError> {
+        // The horizon needs a slot of its own.
+        let waiting = if plan.has_spare_slot {
+            &plan.create[..]
+        } else {
+            &[]
+        };
+        let mut result = self.provide_horizon(session, source, originals, waiting).await;
+        for copy in &plan.ahead {
+            result = result.and(self.advance_original(primary, copy).await);
         }
         result
     }
@@ -376,7 +402,8 @@ async fn has_obsolete_copies(
     Ok(!is_synchronizing)
 }
 
-/// Returns whether this is a delayed standby. A delay of 1 ms only overrides the operator's.
+/// Returns whether this is a delayed standby. The agent sets a delay of 1 ms only to override the operator's
+/// `recovery_min_apply_delay`, so that value does not count.
 fn is_delayed(conf: &ServerConf) -> bool {
     conf.apply_delay_ms > 1
 }

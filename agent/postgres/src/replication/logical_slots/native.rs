@@ -40,9 +40,10 @@ struct Retention {
 impl Horizon {
     /// Makes the slot retain `wanted`, unless it does already.
     async fn retain(&mut self, wanted: Retention) -> Result<(), WalSenderError> {
-        if self.retained.replace(wanted) == Some(wanted) {
+        if self.retained == Some(wanted) {
             return Ok(());
         }
+        self.retained = Some(wanted);
         self.connection
             .retain(&self.name, wanted.catalog_xmin, wanted.restart_lsn)
             .await
@@ -58,6 +59,8 @@ impl LogicalSlots<'_> {
         originals: &[LogicalSlot],
         waiting: &[LogicalSlot],
     ) -> Result<(), PgError> {
+        // Take the horizon out of the shared state. Every early return therefore drops it, which closes its connection
+        // and removes the slot. `resets` changes if the standby stops following this primary.
         let (current, resets) = {
             let mut state = self.state();
             (state.horizon.take(), state.resets)
@@ -86,15 +89,7 @@ impl LogicalSlots<'_> {
             .await
             .map_err(failed)?;
 
-        // The server ignores a transaction ID that it has not replayed yet. Temporary copies from before have a later
-        // horizon, and end only with the worker, which the server restarts.
-        let sql = format!(
-            "SELECT (SELECT count(pg_terminate_backend(active_pid)) FROM pg_replication_slots \
-             WHERE {is_new} AND synced AND temporary) \
-             FROM pg_replication_slots WHERE slot_name = '{}' AND catalog_xmin IS NOT NULL",
-            horizon.name
-        );
-        let is_set = !session.rows(ACTION, &sql, SQL_TIMEOUT).await?.is_empty();
+        let is_set = confirm_horizon(session, &horizon.name, is_new).await?;
         let mut state = self.state();
         let is_still_wanted = state.resets == resets;
         state.horizon = (is_set && is_still_wanted).then_some(horizon);
@@ -166,6 +161,20 @@ impl LogicalSlots<'_> {
             }
         }
     }
+}
+
+/// Returns whether the slot `name` has a `catalog_xmin`. The server ignores a transaction ID that it has not replayed
+/// yet.
+///
+/// If it has one and `is_new`, this also terminates the synchronization worker, which the server restarts. The worker's
+/// temporary copies from before have a later `catalog_xmin`, and end only with it.
+async fn confirm_horizon(session: &Session, name: &str, is_new: bool) -> Result<bool, PgError> {
+    let sql = format!(
+        "SELECT (SELECT count(pg_terminate_backend(active_pid)) FROM pg_replication_slots \
+         WHERE {is_new} AND synced AND temporary) \
+         FROM pg_replication_slots WHERE slot_name = '{name}' AND catalog_xmin IS NOT NULL"
+    );
+    Ok(!session.rows(ACTION, &sql, SQL_TIMEOUT).await?.is_empty())
 }
 
 /// Returns whether some of `originals` are valid, and no system catalog was rewritten since the oldest of those began.

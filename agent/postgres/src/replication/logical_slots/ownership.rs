@@ -3,6 +3,9 @@
 //!
 //! A copy has a marker in its slot's directory, which the server removes with the slot. A slot that is created by SQL
 //! cannot get that marker atomically, so its name is first written to `pgctl.slots`, the list of incomplete copies.
+//!
+//! A *comparison* is the standby's periodic check of its slots against the primary's, the *originals*. From version 17
+//! on, PostgreSQL's slot synchronization worker makes copies too, which have the flag `synced`.
 
 use super::plan::{LogicalSlot, Method, Origin, has_consumer};
 use super::state_file::{self, Flags, slots_dir};
@@ -105,6 +108,7 @@ pub(crate) fn consumer_slots(
     major: u32,
     control: Option<&ControlData>,
 ) -> BTreeMap<String, bool> {
+    // On a primary every slot counts, and on a standby only the complete copies.
     let counts = |slot: &StoredSlot| slot.origin == Origin::Copy || control.is_some_and(is_primary);
     let slots = on_disk(data_dir, Method::of(major)).into_iter();
     slots
@@ -120,11 +124,13 @@ impl LogicalSlots<'_> {
         remove_downloaded_wal(data_dir)?;
         let slots = on_disk(data_dir, self.method());
         let was_primary = is_primary(control);
-        // A new standby has no copy without a marker, so its first comparison must not adopt a consumer's slot.
-        let is_new = state_file::slot_names(data_dir).is_some_and(|names| names.is_empty())
-            && incomplete(data_dir)?.is_none();
+        // Writing the list of incomplete copies declares that every copy has its marker. That holds for a new standby,
+        // whose first comparison must not mistake a consumer's slot for an unmarked copy.
+        let has_no_slots = state_file::slot_names(data_dir).is_some_and(|names| names.is_empty());
+        let is_new = has_no_slots && incomplete(data_dir)?.is_none();
         // A primary's slots become copies of its successor's.
-        if is_new || (was_primary && !slots.is_empty()) {
+        let has_primary_slots = was_primary && !slots.is_empty();
+        if is_new || has_primary_slots {
             for slot in &slots {
                 mark_as_copy(data_dir, &slot.name)?;
             }
@@ -133,11 +139,7 @@ impl LogicalSlots<'_> {
         if !was_primary {
             return self.remove_obsolete_synced_slots(conf, &slots);
         }
-        // Physical slots have not been marked either if they were created just before the server stopped.
-        let names = state_file::slot_names(data_dir).unwrap_or_default();
-        for name in names.iter().filter(|name| is_external_name(name)) {
-            mark_as_copy(data_dir, name)?;
-        }
+        mark_external_slots(data_dir)?;
         if control.file.state != ControlState::ShutDown {
             block_consumers_after_crash(data_dir, &slots)?;
         }
@@ -208,6 +210,16 @@ impl LogicalSlots<'_> {
         });
         classify.await
     }
+}
+
+/// Marks all of a former primary's slots as copies, except those of cluster members and of PostgreSQL itself. This
+/// covers physical slots that were created just before the server stopped.
+fn mark_external_slots(data_dir: &Path) -> Result<(), PgError> {
+    let names = state_file::slot_names(data_dir).unwrap_or_default();
+    for name in names.iter().filter(|name| is_external_name(name)) {
+        mark_as_copy(data_dir, name)?;
+    }
+    Ok(())
 }
 
 /// Removes the WAL that pgctl 0.4.0 downloaded for slots.

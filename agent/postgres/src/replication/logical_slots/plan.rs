@@ -31,6 +31,7 @@ impl Method {
 /// Returns whether a server has the fixes of May 2025. Before them, advancing a slot could release catalog rows that
 /// it still needed.
 pub fn has_fixes(version_num: u32) -> bool {
+    // The `server_version_num` of the first fixed release of each major version. Later major versions have the fixes.
     let first_fixed = [130_021, 140_018, 150_013, 160_009, 170_005];
     let is_older = |fixed: u32| fixed / 10_000 == version_num / 10_000 && version_num < fixed;
     !first_fixed.into_iter().any(is_older)
@@ -156,6 +157,7 @@ pub fn plan(
             (None, Some(copy)) => plan.update(slot, copy),
             (None, None) => Some(plan.add(standby, slot, &mut free_slots)),
         };
+        // Without the fixes, even a copy that is otherwise usable cannot be relied on.
         let obstacle = obstacle.or((!standby.has_fixes).then_some(SlotObstacle::OldMinorVersion));
         plan.missing.extend(obstacle.map(|why| (slot.name.clone(), why)));
     }
@@ -167,12 +169,17 @@ pub fn plan(
 impl SlotSyncPlan {
     /// Plans the first copy of `slot`, and returns why there is none yet.
     fn add(&mut self, standby: &Standby, slot: &LogicalSlot, free_slots: &mut usize) -> SlotObstacle {
-        match standby.method {
-            Method::Native if !slot.failover => return SlotObstacle::LacksFailover,
-            Method::Sql | Method::Files if !standby.has_fixes => return SlotObstacle::OldMinorVersion,
-            _ if *free_slots == 0 => return SlotObstacle::NoFreeSlot,
-            _ => *free_slots -= 1,
+        let is_native = standby.method == Method::Native;
+        if is_native && !slot.failover {
+            return SlotObstacle::LacksFailover;
         }
+        if !is_native && !standby.has_fixes {
+            return SlotObstacle::OldMinorVersion;
+        }
+        if *free_slots == 0 {
+            return SlotObstacle::NoFreeSlot;
+        }
+        *free_slots -= 1;
         self.create.push(slot.clone());
         SlotObstacle::NotCopied
     }
@@ -264,14 +271,13 @@ fn is_tied_to_primary(slot: &LogicalSlot) -> bool {
         || (slot.name.starts_with(UPGRADE_SLOT_PREFIX) && !slot.failover)
 }
 
-/// Returns whether a slot is worth copying. That of a table's initial copy is only if PostgreSQL synchronizes it.
+/// Returns whether a slot is worth copying. The slot of a subscription's initial table copy counts only if PostgreSQL
+/// synchronizes it.
 pub fn needs_copy(slot: &LogicalSlot) -> bool {
     let is_internal = slot.name.starts_with(SLOT_PREFIX) || is_tied_to_primary(slot);
-    slot.confirmed_lsn.is_some()
-        && !slot.temporary
-        && !slot.lost
-        && (slot.failover || !is_table_sync_slot(&slot.name))
-        && !is_internal
+    let is_usable = slot.confirmed_lsn.is_some() && !slot.temporary && !slot.lost;
+    let is_plain_table_sync = is_table_sync_slot(&slot.name) && !slot.failover;
+    is_usable && !is_plain_table_sync && !is_internal
 }
 
 /// Returns whether a slot belongs neither to pgctl nor to the initial copy of a table.

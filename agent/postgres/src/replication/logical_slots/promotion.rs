@@ -1,11 +1,18 @@
-//! Makes a promoted standby's logical slots safe for their consumers.
+//! Makes a promoted standby's logical slots safe for their consumers. Most of them are *copies* of the former primary's
+//! slots, which the standby has compared with the originals periodically. A copy is *incomplete* while it begins after
+//! its consumer's position.
 //!
-//! A consumer can receive WAL that the promoted standby never had. It then resumes from a position beyond the timeline
-//! switch, and the server omits every commit before that position. Leaving that range of WAL unused prevents this.
+//! `list_for_promotion` describes the slots before the promotion, the caller derives a `SlotPlan` from that, and
+//! `settle` executes the plan afterward.
+//!
+//! A consumer can receive WAL that the promoted standby never had. It then resumes from a position beyond the *fork*,
+//! the timeline switch, and the server omits every commit before that position. Leaving that range of WAL unused, as a
+//! *gap*, prevents this.
 
+use super::ownership::StoredSlot;
 use super::plan::Origin;
 use super::sql_copy::CREATION_PREFIX;
-use super::{ownership, state_file};
+use super::{CopyState, ownership, state_file};
 use crate::configuration::conf_text::sql_literal;
 use crate::{LogicalSlots, PgError};
 use agent_core::cluster::{LocalSlot, LocalSlotKind, SlotPlan};
@@ -39,7 +46,8 @@ impl LogicalSlots<'_> {
     /// Fails unless they are gone.
     async fn drop_incomplete_copies(self) -> Result<(), PgError> {
         self.instance.slot_copies().reset();
-        // Before 18.4, a promotion waits for the worker, which can be waiting for a transaction of the old primary.
+        // Before 18.4, a promotion waits for the slot synchronization worker, which can be waiting for a transaction of
+        // the old primary.
         self.signal_sync_worker(Signal::SIGTERM);
         let listed = self
             .instance
@@ -92,18 +100,7 @@ impl LogicalSlots<'_> {
         let mut slots = BTreeMap::from_iter(doubtful.into_iter().map(|name| (name, unusable)));
         let state = self.state();
         for slot in valid {
-            let seen = state.last_seen.get(&slot.name).map(Instant::elapsed);
-            let local = LocalSlot {
-                kind: match slot.origin {
-                    Origin::Own => LocalSlotKind::Own,
-                    Origin::Copy if !state.missing.contains_key(&slot.name) => LocalSlotKind::Copy,
-                    Origin::Copy | Origin::Incomplete => LocalSlotKind::UnusableCopy,
-                },
-                failover: slot.failover,
-                is_newer_than_listing: seen.is_some() && seen <= listing_age,
-                is_outdated: seen.is_none_or(|age| age > OUTDATED_AFTER)
-                    || state.awaiting_replay.contains(&slot.name),
-            };
+            let local = describe_slot(&slot, &state, listing_age);
             slots.insert(slot.name, local);
         }
         Ok(slots)
@@ -179,6 +176,26 @@ impl LogicalSlots<'_> {
         // Repeat until the insert position has reached `end`, when the statement returns no row.
         while !self.run(&sql).await?.is_empty() {}
         Ok(())
+    }
+}
+
+/// Combines a slot on disk with the results of the last comparison in `state`.
+fn describe_slot(slot: &StoredSlot, state: &CopyState, listing_age: Option<Duration>) -> LocalSlot {
+    // The time since this standby last saw the original on the primary.
+    let seen_age = state.last_seen.get(&slot.name).map(Instant::elapsed);
+    let kind = match slot.origin {
+        Origin::Own => LocalSlotKind::Own,
+        Origin::Copy if !state.missing.contains_key(&slot.name) => LocalSlotKind::Copy,
+        Origin::Copy | Origin::Incomplete => LocalSlotKind::UnusableCopy,
+    };
+    LocalSlot {
+        kind,
+        failover: slot.failover,
+        is_newer_than_listing: seen_age
+            .zip(listing_age)
+            .is_some_and(|(seen, listed)| seen <= listed),
+        is_outdated: seen_age.is_none_or(|age| age > OUTDATED_AFTER)
+            || state.awaiting_replay.contains(&slot.name),
     }
 }
 

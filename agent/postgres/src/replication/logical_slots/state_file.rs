@@ -1,4 +1,7 @@
 //! Reads and changes a replication slot's state file, `pg_replslot/NAME/state`.
+//!
+//! The file holds PostgreSQL's `ReplicationSlotOnDisk` in native byte order. Constants such as `CATALOG_XMIN` and
+//! `SYNCED` are the byte ranges or offsets of its fields.
 
 use crate::PgError;
 use agent_core::view::SLOT_PREFIX;
@@ -60,14 +63,18 @@ pub fn synced_slots(data_dir: &Path) -> Vec<String> {
         .collect()
 }
 
+/// Returns whether the flag at offset `at` is set. Only the format version that introduced failover slots has the
+/// flags.
 fn has_flag(state: &[u8], at: usize) -> bool {
     state.get(VERSION) == Some(&FAILOVER_FORMAT_VERSION.to_ne_bytes()) && state.get(at) == Some(&1)
 }
 
 fn usable_flags(state: &[u8]) -> Option<Flags> {
     let is_zero = |range: std::ops::Range<usize>| Some(state.get(range)? == [0; 4]);
-    let is_usable = !is_zero(DATABASE)? && is_zero(PERSISTENCY)? && is_zero(INVALIDATED)?;
-    is_usable.then(|| Flags {
+    let is_logical = !is_zero(DATABASE)?;
+    let is_persistent = is_zero(PERSISTENCY)?;
+    let is_valid = is_zero(INVALIDATED)?;
+    (is_logical && is_persistent && is_valid).then(|| Flags {
         failover: has_flag(state, FAILOVER),
         synced: has_flag(state, SYNCED),
     })
@@ -123,6 +130,7 @@ pub fn remove_slot(data_dir: &Path, name: &str) -> Result<(), PgError> {
     remove()
 }
 
+/// Verifies the checksum, which covers the file from its version field on.
 fn is_intact(state: &[u8]) -> bool {
     let checksum = state.get(VERSION.start..).map(crc32c::crc32c);
     checksum.is_some_and(|checksum| state[CHECKSUM] == checksum.to_ne_bytes())

@@ -1,4 +1,6 @@
 //! Reads the part of an observation that comes from the data directory.
+//!
+//! An *observation* is the snapshot of the local server that the agent polls, and bases its decisions on.
 
 use super::{phase, unchanged};
 use crate::data_directory::control_file::ControlData;
@@ -18,7 +20,7 @@ use std::time::Instant;
 pub(super) struct DiskObservation {
     /// Set if the disk did not respond, so that this repeats an earlier observation.
     pub(super) age_ms: Option<u64>,
-    /// The metadata of a running server's files before they were read.
+    /// A hash of the metadata of a running server's main files before they were read, to detect later changes.
     pub(super) stamps: Option<u64>,
     pub(super) control: Option<ControlData>,
     /// The condition of the data directory, if no server is running.
@@ -30,12 +32,15 @@ pub(super) struct DiskObservation {
     pub(super) data_identity: DataIdentity,
     /// Whether the directory is a backup that no server has recovered yet.
     pub(super) unrecovered: bool,
+    /// Set if `pg_resetwal` has been run on the directory.
     pub(super) wal_reset: Option<WalReset>,
+    /// Whether the server may have acknowledged commits outside the agent's control.
     pub(super) has_outside_writes: bool,
     /// Whether a tool other than pgctl set the directory up as a standby.
     pub(super) external_standby: bool,
     /// The names of the replication slots on disk. `None` if they could not be listed.
     pub(super) slot_names: Option<Vec<String>>,
+    /// The logical slots with which consumers could continue here, and whether each has `failover` set.
     pub(super) consumer_slots: std::collections::BTreeMap<String, bool>,
     /// The status in the running server's `postmaster.pid`.
     pub(super) postmaster_status: Option<PostmasterStatus>,
@@ -43,6 +48,7 @@ pub(super) struct DiskObservation {
     pub(super) files_deleted: bool,
     /// The values that were set with `ALTER SYSTEM`, if a server is running.
     pub(super) alter_system: std::collections::BTreeMap<String, String>,
+    /// The comments in the history files that identify the promotion for which each timeline was reserved.
     pub(super) timeline_marks: Option<TimelineMarks>,
 }
 
@@ -78,7 +84,7 @@ impl Observer<'_> {
     }
 }
 
-/// Reads the data directory of `instance`, in which `postmaster` is running. Blocks.
+/// Reads the data directory of `instance`. `postmaster` is the process ID of its server, if one is running. Blocks.
 fn read(instance: &Instance, postmaster: Option<i32>) -> DiskObservation {
     let data_dir = &instance.config().data_dir;
     let stamps = postmaster.map(|_| unchanged::file_stamps(data_dir));
@@ -97,43 +103,48 @@ fn read(instance: &Instance, postmaster: Option<i32>) -> DiskObservation {
     let wal_reset = control.and_then(|it| instance.memory().resets.observe(data_dir, &it));
     let stopped = control.as_ref().filter(|_| postmaster.is_none());
     let has_outside_writes = instance.data_directory().has_outside_writes(stopped);
-    // A running server's data directory gets an ID if it has none. The remaining fields describe a stopped
-    // one.
-    if let Some(pid) = postmaster {
-        let data_identity = identity_of_running_server(data_dir, control.is_some());
-        return DiskObservation {
-            stamps,
-            has_outside_writes,
-            wal_reset,
-            control,
-            data_identity,
-            external_standby,
-            consumer_slots,
-            slot_names,
-            postmaster_status,
-            timeline_marks,
-            alter_system: instance.user_settings().alter_system_values(),
-            files_deleted: control.is_none() && phase::files_are_deleted(pid),
-            ..DiskObservation::default()
-        };
-    }
-    let unexpected_exit = instance.process().last_unexpected_exit().map(|how| {
-        let (output, log) = instance.server_logs().log_tail();
-        format!("{how}; the last lines of {}: {output}", log.display())
-    });
-    DiskObservation {
+    let common = DiskObservation {
+        stamps,
         control,
-        condition: Some(instance.observer().condition()),
-        unexpected_exit,
-        data_identity: data_id::read(data_dir),
-        unrecovered: data_id::is_unrecovered(data_dir),
         has_outside_writes,
         wal_reset,
         external_standby,
         slot_names,
         consumer_slots,
+        postmaster_status,
         timeline_marks,
         ..DiskObservation::default()
+    };
+    match postmaster {
+        Some(pid) => with_running_server(instance, pid, common),
+        None => with_stopped_server(instance, common),
+    }
+}
+
+/// Adds the facts about the running postmaster `pid`. Its data directory gets an ID if it has none.
+fn with_running_server(instance: &Instance, pid: i32, common: DiskObservation) -> DiskObservation {
+    let has_control_file = common.control.is_some();
+    DiskObservation {
+        data_identity: identity_of_running_server(&instance.config().data_dir, has_control_file),
+        alter_system: instance.user_settings().alter_system_values(),
+        files_deleted: !has_control_file && phase::files_are_deleted(pid),
+        ..common
+    }
+}
+
+/// Adds the facts about a data directory without a running server.
+fn with_stopped_server(instance: &Instance, common: DiskObservation) -> DiskObservation {
+    let data_dir = &instance.config().data_dir;
+    let unexpected_exit = instance.process().last_unexpected_exit().map(|how| {
+        let (output, log) = instance.server_logs().log_tail();
+        format!("{how}; the last lines of {}: {output}", log.display())
+    });
+    DiskObservation {
+        condition: Some(instance.observer().condition()),
+        unexpected_exit,
+        data_identity: data_id::read(data_dir),
+        unrecovered: data_id::is_unrecovered(data_dir),
+        ..common
     }
 }
 

@@ -70,24 +70,9 @@ impl Observer<'_> {
             PgError::NotReady { .. } if failure.had_served => ServerPhase::Stopping,
             PgError::NotReady { .. } => self.startup_phase(),
             PgError::Connect { answered, .. } if !failure.had_served && !is_too_many_connections(error) => {
-                // Keep the error of a rejected login for `login_error`.
-                *self.memory.denied.lock() = answered.then(|| {
-                    format!(
-                        "{error}; the agent connects as superuser \"{}\"; set postgres.superuser if the \
-                         superuser has another name",
-                        self.config.superuser
-                    )
-                });
+                self.record_login_error(error, *answered);
                 // A starting server has no socket yet, but a serving one may have lost its socket.
-                let is_starting = match status {
-                    Some(PostmasterStatus::Starting | PostmasterStatus::Standby) => true,
-                    Some(PostmasterStatus::Ready | PostmasterStatus::Stopping) => false,
-                    None => self
-                        .instance
-                        .process()
-                        .current()
-                        .is_some_and(|it| it.is_own_child()),
-                };
+                let is_starting = self.may_be_starting(status);
                 match is_starting && !answered {
                     true => self.startup_phase(),
                     false => ServerPhase::RefusingAgent,
@@ -99,6 +84,32 @@ impl Observer<'_> {
             }
         };
         Server::Starting { phase }
+    }
+
+    /// Keeps the error of a login for later observations if the server has `answered` it, and otherwise clears the last
+    /// one.
+    fn record_login_error(self, error: &PgError, answered: bool) {
+        *self.memory.denied.lock() = answered.then(|| {
+            format!(
+                "{error}; the agent connects as superuser \"{}\"; set postgres.superuser if the \
+                 superuser has another name",
+                self.config.superuser
+            )
+        });
+    }
+
+    /// Judges by the `status` in `postmaster.pid`. Without one, only a server that this agent has started counts as
+    /// starting.
+    fn may_be_starting(self, status: Option<PostmasterStatus>) -> bool {
+        match status {
+            Some(PostmasterStatus::Starting | PostmasterStatus::Standby) => true,
+            Some(PostmasterStatus::Ready | PostmasterStatus::Stopping) => false,
+            None => self
+                .instance
+                .process()
+                .current()
+                .is_some_and(|it| it.is_own_child()),
+        }
     }
 
     /// Distinguishes replay from a wait for WAL. No query can delay replay before the server accepts connections, so a

@@ -23,6 +23,7 @@ impl LogicalSlots<'_> {
     /// Stages the missing slots, and returns whether there are any to install. The configuration must have been
     /// written. If the upstream does not respond, those that were staged while the server ran remain.
     pub(crate) async fn stage_missing_slots(self, conf: &ServerConf) -> bool {
+        // Only versions before 16 copy slot files, and only minor versions in which advancing a copy is safe.
         if self.method() != super::super::Method::Files || !has_fixes(self.instance.version_num()) {
             return false;
         }
@@ -57,7 +58,8 @@ impl LogicalSlots<'_> {
         let capacity = self
             .instance
             .run_blocking(|instance| Ok(instance.logical_slots().slot_capacity()));
-        missing.truncate(capacity.await?.unwrap_or(0).saturating_sub(local_names.len()));
+        let free_slots = capacity.await?.unwrap_or(0).saturating_sub(local_names.len());
+        missing.truncate(free_slots);
         if let Some(slot) = physical_slot.filter(|_| !missing.is_empty()) {
             names.push(slot.to_owned());
             if let Err(error) = self.retain_catalog_rows(upstream, &source, slot, &names).await {

@@ -2,6 +2,9 @@
 //!
 //! PostgreSQL reads slot files only at startup. So a standby first *stages* a slot: it fetches the slot's files from the
 //! primary. It *installs* them before its next start, but only if it has the slot's WAL itself.
+//!
+//! The *redo position* is where the standby's next recovery begins. It replays everything after that position, so only
+//! a slot that begins earlier depends on old WAL segments.
 
 mod at_start;
 mod slot_files;
@@ -148,9 +151,7 @@ impl LogicalSlots<'_> {
             let Some(files) = SlotFiles::fetch(primary, &slot.name, confirmed, redo).await? else {
                 continue;
             };
-            let is_decodable = files.restart_lsn >= redo
-                || (self.has_wal(files.restart_lsn, redo)?
-                    && !catalog_horizon::was_rewritten_since(primary, files.restart_lsn).await?);
+            let is_decodable = self.can_decode(primary, files.restart_lsn, redo).await?;
             let copies = &mut self.state().files;
             if is_decodable {
                 copies.too_old.remove(&slot.name);
@@ -161,6 +162,18 @@ impl LogicalSlots<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a standby that recovers from `redo` can decode from `start`. For an earlier `start`, it needs
+    /// the WAL in between, and no system catalog may have been rewritten since.
+    async fn can_decode(self, primary: &Session, start: Lsn, redo: Lsn) -> Result<bool, PgError> {
+        if start >= redo {
+            return Ok(true);
+        }
+        if !self.has_wal(start, redo)? {
+            return Ok(false);
+        }
+        Ok(!catalog_horizon::was_rewritten_since(primary, start).await?)
     }
 
     /// Returns whether `pg_wal` has the segments from that of `start` up to, but not including, that of `redo`.
@@ -184,8 +197,9 @@ impl LogicalSlots<'_> {
         let data_dir_id = data_id::read(data_dir).id;
         for (name, files) in staged {
             // An incomplete copy would count as protection, and fail or decode wrongly after a promotion.
-            let is_complete =
-                redo <= files.redo.max(files.restart_lsn) && self.has_wal(files.restart_lsn, redo)?;
+            // The files no longer suffice if recovery now begins later than was assumed when they were fetched.
+            let files_suffice = redo <= files.redo.max(files.restart_lsn);
+            let is_complete = files_suffice && self.has_wal(files.restart_lsn, redo)?;
             if is_complete {
                 files.install(data_dir, &name)?;
                 tracing::info!(
