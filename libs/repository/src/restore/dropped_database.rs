@@ -22,10 +22,6 @@ const RM_HEAP_ID: u8 = 10;
 const HEAP_DELETE: (u8, u8) = (RM_HEAP_ID, 0x10);
 const HEAP_INPLACE: (u8, u8) = (RM_HEAP_ID, 0x70);
 const RM_DBASE_ID: u8 = 4;
-/// `RM_XLOG_ID` and `XLOG_CHECKPOINT_ONLINE`.
-const CHECKPOINT: (u8, u8) = (0, 0x10);
-/// A drop waits for the running checkpoint and for its own. It then only removes the files.
-const CHECKPOINTS_WITHIN_DROP: u32 = 3;
 
 /// Checks that a recovery of `backup` up to `last_record` does not replay the beginning of a `DROP DATABASE` without its
 /// commit. A damaged segment is left to the recovery to report. The error names the latest LSN that keeps the database.
@@ -86,15 +82,10 @@ struct Suspects {
     always_running: Option<BTreeSet<u32>>,
     /// The transactions that are no unfinished drop: they have ended, or changed something other than a shared catalog.
     ruled_out: BTreeSet<u32>,
-    /// The number of checkpoint records.
-    checkpoints: u32,
 }
 
 impl Suspects {
     fn visit(&mut self, record: &[u8], server_version: u32) {
-        if record_type(record) == Some(CHECKPOINT) {
-            self.checkpoints += 1;
-        }
         if let Some(ended) = ended_transaction(record) {
             self.ruled_out.insert(ended);
         } else if changes_unshared_table(record, server_version) {
@@ -114,11 +105,9 @@ impl Suspects {
             suspects.retain(|xid| !self.ruled_out.contains(xid));
             self.ruled_out.clear();
         }
-        let may_have_suspect = self
-            .always_running
+        self.always_running
             .as_ref()
-            .is_none_or(|suspects| !suspects.is_empty());
-        may_have_suspect && self.checkpoints <= CHECKPOINTS_WITHIN_DROP
+            .is_none_or(|suspects| !suspects.is_empty())
     }
 }
 
@@ -281,10 +270,9 @@ mod tests {
             }
             suspects.may_have_begun_earlier()
         };
-        let checkpoints = |count| vec![record(CHECKPOINT.0, CHECKPOINT.1, &[]); count];
+        let checkpoints = |count| vec![record(0, 0x10, &[]); count];
         assert!(goes_back(&[of_transaction(change(HEAP_DELETE, 0, 1214), 7)]));
-        assert!(goes_back(&checkpoints(3)));
-        assert!(!goes_back(&checkpoints(4)));
+        assert!(goes_back(&checkpoints(40)), "a drop can stall for any time");
         assert!(!goes_back(&[of_transaction(change(HEAP_DELETE, 5, 20_000), 7)]));
         assert!(!goes_back(&[of_transaction(record(1, 0, &[0; 8]), 7)]));
         assert!(!goes_back(&[snapshot_record(6, false, 7)]));
