@@ -61,7 +61,16 @@ impl TrialServer {
         self.server.shut_down().await?;
         let mut postgres = self.instance.programs().postgres(&self.bin_dir);
         postgres.args(arguments);
-        Ok(self.server.start(postgres).await?)
+        match tokio::time::timeout(DUMP_STALL_TIMEOUT, self.server.start(postgres)).await {
+            Ok(started) => Ok(started?),
+            Err(_) => Err(PgError::unexpected(
+                "start the temporary server",
+                format!(
+                    "it accepts no connections after {} s",
+                    DUMP_STALL_TIMEOUT.as_secs()
+                ),
+            )),
+        }
     }
 
     fn programs(&self) -> ClientPrograms<'_> {
