@@ -88,7 +88,7 @@ fn plan_for(
     }
 }
 
-fn candidate(member: &Member) -> RestartCandidate {
+fn candidate(member: &Member) -> RestartCandidate<String> {
     // A silent node cannot be restarted, whatever it reported last.
     let is_silent = member
         .report_age_ms

@@ -301,7 +301,7 @@ impl Findings {
         let (comparison, mut record) = self.conclude(subject, subject.last_record(&state));
         record.ended = stamp();
         // Mark the backups before the proposal, so that no node is built from them in between.
-        let differences = match is_different(comparison) {
+        let differences = match is_different(&comparison) {
             true => subject.as_difference(),
             false => Differences::default(),
         };

@@ -166,7 +166,7 @@ async fn publish_comparison(
 ) -> Result<(), DrillError> {
     let comparison = findings.publish(archive, consensus, subject).await;
     let comparison = result.comparison.insert(comparison);
-    if is_different(&comparison) {
+    if is_different(comparison) {
         return Err(DrillError::Differs(comparison.summary.clone()));
     }
     Ok(())
