@@ -247,7 +247,7 @@ entries! {
     /// An active slot is freed when its connection closes.
     SLOT_IS_READY = "slot-is-ready", [Wait(30), Manual];
     /// The standby's WAL does not extend past the point where the primary's timeline forked. No action needed. The
-    /// standby is rewound after 10 s, or a minute in a standby cluster.
+    /// standby is rewound after 10 s.
     STANDBY_IS_ON_THE_LINE = "standby-is-on-the-line", [Wait(90)];
     /// The standby is streaming from the primary. See the other blocked checks. The agent reinitializes the standby
     /// only if that fixes the cause, such as unavailable WAL. After 60 s, it restarts a standby that waits for WAL
