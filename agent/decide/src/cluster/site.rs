@@ -6,14 +6,15 @@
 use super::{ClusterAction, CoordinatorView};
 use crate::Decision;
 use agent_core::catalog::check;
-use agent_core::cluster::{Command, SiteCommand, StandbyClusterState};
+use agent_core::cluster::{Command, SiteCommand};
 use agent_core::ids::NodeId;
 use agent_core::view::{PgObservation, Server, StandbyView};
 use pg_formats::Position;
 use std::cmp::Reverse;
+use std::time::Duration;
 
-/// How long a new standby cluster waits for a node that may have data, in milliseconds.
-const DATA_WAIT_MS: u64 = 30_000;
+/// How long a new standby cluster waits for a node that may have data.
+const DATA_WAIT: Duration = Duration::from_secs(30);
 
 pub(super) fn command(view: &CoordinatorView<'_>, site_command: SiteCommand) -> Command {
     Command::Site {
@@ -25,8 +26,8 @@ pub(super) fn command(view: &CoordinatorView<'_>, site_command: SiteCommand) -> 
 
 /// Appoints or keeps the standby leader. Returns `None` unless this is a standby cluster.
 pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
-    let following = view.state.following.as_ref()?;
-    let best = best_leader(view).filter(|node| !should_wait_for_node_with_data(view, following, *node));
+    view.state.following.as_ref()?;
+    let best = best_leader(view).filter(|node| !should_wait_for_node_with_data(view, *node));
     Some(match ensure_leader(view, best) {
         Ok(_) => Decision::idle("follows-the-other-site"),
         Err(decision) => *decision,
@@ -57,14 +58,10 @@ pub(super) fn ensure_leader(
 
 /// Returns whether `best` would copy the source cluster although another node may hold a restored backup: it has not
 /// reported yet, or could not read its data directory.
-fn should_wait_for_node_with_data(
-    view: &CoordinatorView<'_>,
-    following: &StandbyClusterState,
-    best: NodeId,
-) -> bool {
+fn should_wait_for_node_with_data(view: &CoordinatorView<'_>, best: NodeId) -> bool {
     let best_has_no_data = server(view, best).is_some_and(|pg| pg.control.is_none());
-    let cluster_is_new =
-        view.state.creator.is_none() && view.wall.0.abs_diff(following.since.0) < DATA_WAIT_MS;
+    let has_waited = |since| view.now.since(since) >= DATA_WAIT;
+    let cluster_is_new = view.state.creator.is_none() && !view.memory.epoch_since.is_some_and(has_waited);
     best_has_no_data
         && cluster_is_new
         && view.state.data_members().any(|(node, _)| {

@@ -157,10 +157,11 @@ fn empty_node_waits_before_becoming_lead() {
     state.creator = None;
     let mut empty = observed(Server::NoData, ControlState::ShutDown, 2);
     empty.control = None;
-    // Returns the node that the coordinator chooses as the lead at the time `wall`, in milliseconds.
-    let chosen_lead = |wall, reports| {
+    // Returns the node that the coordinator chooses as the lead `waited_ms` after its start.
+    let chosen_lead = |waited_ms: u64, reports| {
         let mut view = coordinator_view(N1, &state, reports);
-        view.wall = WallTime(wall);
+        view.wall = WallTime(1_800_000_000_000);
+        view.memory.epoch_since = Some(agent_core::time::MonoTime(NOW.0 - waited_ms));
         match decide_for_all(&view).actions.first() {
             Some(ClusterAction::Propose(Command::Site {
                 action: SiteCommand::SetStandbyLeader { node },

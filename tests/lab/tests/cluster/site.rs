@@ -312,6 +312,8 @@ async fn bootstrap_from_backup(later_segments: u32) -> Result<()> {
     )?;
     west.start().await?;
     wait_until_all_follow(&west, "1001 501501").await?;
+    let events = west.pgctl_ok(&["events"]).await?;
+    ensure!(!events.contains("\"n1\" streams from the source"), "{events}");
     let seeded = west.node("n2");
     wait_until("the restore's command is gone", RECOVERY_TIMEOUT, || async {
         ensure!(
