@@ -1,21 +1,17 @@
 //! The agent's handle to Raft. It implements the [`Consensus`] trait, through which the rest of the agent reads the
-//! replicated cluster state and proposes changes. Proposals are forwarded to the current Raft leader.
+//! replicated cluster state and proposes changes. `submit` forwards proposals to the current Raft leader.
 //!
 //! A *recovery* (`pgctl recover`) forms a new cluster from the survivors of a lost majority. The *core* is openraft's
 //! main task.
 
 use super::change::Change;
-use super::channels::CallError;
 use super::clone_check::{self, CloneError};
 use super::context::RpcContext;
-use super::node::SightingSource;
-use super::node::{Node, ProposalFailure};
+use super::node::{Node, SightingSource};
 use super::recovery::{self, Recovered};
-use super::rpc::{address_of, apply_as_leader};
 use super::store::DiskJobs;
 use super::supervisor::RaftHealth;
 use super::version_check::TooOld;
-use super::wire;
 use agent_core::cluster::{Applied, ClusterState, Command, Member, Membership};
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::log_latency::LogWriteLatency;
@@ -23,26 +19,17 @@ use agent_ports::{Consensus, ProposeError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use proto::peer;
-use proto::peer::forward_reply::Outcome;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::Instant;
 use units::HumanDuration;
 
 /// The timeout of a membership change.
 const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long to wait for one node before trying the next.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// With less time left, no retry is made. It could only time out, which would turn a definite failure into an unknown
-/// outcome.
-const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(100);
-/// How long a reply is delayed for the local state to include the change.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-const CATCH_UP_POLL: Duration = Duration::from_millis(2);
-/// The delay between attempts to reach the Raft leader.
-const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How long to wait for a transfer of the Raft leadership.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+const TRANSFER_POLL: Duration = Duration::from_millis(20);
 
 /// The agent's handle to the consensus layer. Clones share the same Raft node.
 #[derive(Clone)]
@@ -151,150 +138,6 @@ impl ConsensusHandle {
         drop(self.node.raft().shutdown().await);
         self.disk.close().await;
     }
-
-    /// Applies `change` on the Raft leader, retrying for `timeout`. After an attempt with an unknown outcome, only
-    /// an idempotent change is sent again.
-    async fn submit_to_leader(&self, change: Change, timeout: Duration) -> Result<Applied, ProposeError> {
-        let until = Instant::now() + timeout;
-        let mut last_error = "no Raft leader is known".to_owned();
-        let mut last_unknown: Option<String> = None;
-        let mut has_attempted = false;
-        let mut guesses = self.leader_guesses(&change).into_iter().cycle();
-        // Do not cut a removal short, because the leader would have to start it over.
-        let attempt_timeout = match change {
-            Change::RemoveMember { .. } => timeout,
-            Change::Propose(_) | Change::AddMember { .. } => ATTEMPT_TIMEOUT,
-        };
-        loop {
-            let remaining = until.saturating_duration_since(Instant::now());
-            if remaining.is_zero() || (has_attempted && remaining < MIN_ATTEMPT_TIME) {
-                return Err(match last_unknown {
-                    Some(detail) => ProposeError::Unknown { detail },
-                    None => ProposeError::NoLeader {
-                        waited: timeout,
-                        detail: last_error,
-                    },
-                });
-            }
-            // The first attempt goes to the known leader, and retries to the guesses, if there are any.
-            let guess = guesses.next().filter(|_| has_attempted);
-            has_attempted = true;
-            let target = guess.or(self.node.raft_leader());
-            // Without another node to ask, try to apply the change locally, which fails unless this node leads.
-            let outcome = match target {
-                Some(leader) if leader != self.node.id() => {
-                    self.forward(leader, &change, remaining.min(attempt_timeout))
-                        .await
-                }
-                _ => apply_as_leader(&self.node, change.clone(), remaining).await,
-            };
-            match outcome {
-                Ok(applied) => return Ok(applied),
-                Err(ProposalFailure::Rejected(rejected)) => return Err(ProposeError::Rejected(rejected)),
-                Err(ProposalFailure::Stopped { detail }) => return Err(ProposeError::Stopped { detail }),
-                Err(ProposalFailure::NotLeader { detail, .. }) => last_error = detail,
-                Err(ProposalFailure::Unknown { detail }) if change.is_idempotent() => {
-                    last_unknown = Some(detail)
-                }
-                Err(ProposalFailure::Unknown { detail }) => return Err(ProposeError::Unknown { detail }),
-            }
-            tokio::time::sleep(RETRY_DELAY.min(remaining)).await;
-        }
-    }
-
-    /// Returns the nodes to which retries of `change` go in turn, in place of the known leader.
-    ///
-    /// A node announces a new address with `AnnounceMember`. Until then the leader cannot reach it, so the node may not
-    /// know the leader. Any other change has no guesses.
-    fn leader_guesses(&self, change: &Change) -> Vec<NodeId> {
-        match change {
-            Change::Propose(command) if matches!(**command, Command::AnnounceMember { .. }) => {
-                self.node.view.state().members.keys().copied().collect()
-            }
-            _ => Vec::new(),
-        }
-    }
-
-    /// Waits briefly until this node has applied its log up to `index`, so that the caller can see its change locally.
-    /// The change is committed either way.
-    async fn wait_until_applied(&self, index: u64) {
-        let until = Instant::now() + CATCH_UP_TIMEOUT;
-        // A node that lags for longer serves its older state, and reports its applied index.
-        while self.node.view.applied_index() < index && Instant::now() < until {
-            tokio::time::sleep(CATCH_UP_POLL).await;
-        }
-    }
-
-    /// Sends `change` to `leader` once. A failure that certainly changed nothing becomes `NotLeader`, so that it is
-    /// retried.
-    async fn forward(
-        &self,
-        leader: NodeId,
-        change: &Change,
-        timeout: Duration,
-    ) -> Result<Applied, ProposalFailure> {
-        let Some(address) = address_of(&self.node, leader) else {
-            return Err(not_leader(format!(
-                "the address of the Raft leader, node {leader}, is not known"
-            )));
-        };
-        let identity = &self.node.identity;
-        let request = peer::ForwardRequest {
-            route: Some(wire::route(&identity.cluster_id, identity.node_id.0, leader.0)),
-            deadline_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
-            change: Some(change.to_message()),
-        };
-        let reply = self
-            .node
-            .channels
-            .call(&address, timeout, |mut peer| async move {
-                peer.forward(request).await
-            })
-            .await;
-        match reply {
-            Ok(reply) => self.read_forward_reply(leader, reply).await,
-            Err(error @ (CallError::Unreachable { .. } | CallError::Refused { .. })) => {
-                Err(not_leader(error.to_string()))
-            }
-            Err(error @ (CallError::Timeout { .. } | CallError::Broken { .. })) => {
-                Err(unknown_outcome(error))
-            }
-        }
-    }
-
-    /// Decodes the reply of `leader`. After a success, first waits briefly for the local state to include the change.
-    async fn read_forward_reply(
-        &self,
-        leader: NodeId,
-        reply: peer::ForwardReply,
-    ) -> Result<Applied, ProposalFailure> {
-        match reply.outcome {
-            Some(Outcome::Applied(json)) => {
-                self.wait_until_applied(reply.applied_index).await;
-                wire::from_json(&json, "answer").map_err(unknown_outcome)
-            }
-            Some(Outcome::Rejected(json)) => {
-                let rejected = wire::from_json(&json, "refusal").map_err(unknown_outcome)?;
-                Err(ProposalFailure::Rejected(rejected))
-            }
-            Some(Outcome::NotLeader(redirect)) => Err(not_leader(redirect.detail)),
-            Some(Outcome::Stopped(detail)) => Err(not_leader(detail)),
-            Some(Outcome::Unknown(detail)) => Err(ProposalFailure::Unknown { detail }),
-            None => Err(unknown_outcome(format!(
-                "unrecognized response from node {leader}"
-            ))),
-        }
-    }
-}
-
-fn not_leader(detail: String) -> ProposalFailure {
-    ProposalFailure::NotLeader { leader: None, detail }
-}
-
-fn unknown_outcome(cause: impl ToString) -> ProposalFailure {
-    ProposalFailure::Unknown {
-        detail: cause.to_string(),
-    }
 }
 
 /// A Raft core that has not responded for this long is considered dead.
@@ -364,10 +207,10 @@ impl Consensus for ConsensusHandle {
             // A failed transfer only costs an election.
             drop(self.node.raft().trigger().transfer_leader(to.0).await);
             while self.node.leads() {
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::time::sleep(TRANSFER_POLL).await;
             }
         };
-        tokio::time::timeout(ATTEMPT_TIMEOUT, transfer).map(drop).boxed()
+        tokio::time::timeout(TRANSFER_TIMEOUT, transfer).map(drop).boxed()
     }
 
     fn applied_index(&self) -> u64 {
@@ -375,13 +218,15 @@ impl Consensus for ConsensusHandle {
     }
 
     fn propose(&self, command: Command, deadline: Duration) -> BoxFuture<'_, Result<Applied, ProposeError>> {
-        self.submit_to_leader(Change::Propose(Box::new(command)), deadline)
+        self.node
+            .submit_to_leader(Change::Propose(Box::new(command)), deadline)
             .boxed()
     }
 
     fn add_member(&self, request: RequestId, member: Member) -> BoxFuture<'_, Result<NodeId, ProposeError>> {
         async move {
             match self
+                .node
                 .submit_to_leader(Change::AddMember { request, member }, MEMBER_CHANGE_TIMEOUT)
                 .await?
             {
@@ -396,7 +241,8 @@ impl Consensus for ConsensusHandle {
 
     fn remove_member(&self, request: RequestId, node: NodeId) -> BoxFuture<'_, Result<(), ProposeError>> {
         async move {
-            self.submit_to_leader(Change::RemoveMember { request, node }, MEMBER_CHANGE_TIMEOUT)
+            self.node
+                .submit_to_leader(Change::RemoveMember { request, node }, MEMBER_CHANGE_TIMEOUT)
                 .await
                 .map(drop)
         }

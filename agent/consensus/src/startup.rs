@@ -14,9 +14,9 @@ use super::join;
 use super::membership;
 use super::network::Network;
 use super::node::Node;
+use super::own_membership;
 use super::raft_timing::{self, Launcher, TimingUpdater};
 use super::recovery;
-use super::removal;
 use super::rpc::RaftRpc;
 use super::start_error::StartError;
 use super::state_machine::{StateMachine, StateView};
@@ -170,7 +170,7 @@ impl ConsensusStartup {
         // Start the background tasks.
         let (health, watch) = watch::channel(RaftHealth::Running);
         tokio::spawn(membership::reconcile_loop(Arc::clone(&node)));
-        tokio::spawn(removal::watch_own_membership(
+        tokio::spawn(own_membership::watch_own_membership(
             Arc::clone(&node),
             Arc::clone(&context),
         ));

@@ -12,30 +12,34 @@
 //! primary.
 
 pub(super) mod background;
+pub(super) mod config_repair;
+mod divergence;
+pub(super) mod primary_shutdown;
 pub(super) mod proposals;
 pub(super) mod stop;
 
 use super::copy;
 use super::error::{PerformError, TaskError};
+use super::first_commit::open_gate;
 use super::node::{ManagedServer, Node, server_conf, server_of};
-use super::promote::{open_gate, promote};
+use super::promote::promote;
 use super::reinit::set_data_aside;
 use super::restore;
 use super::retry_log::warn_if;
 use super::start::{start, start_socket_only};
 use super::state::BackgroundTask;
 use super::stop_reason::StopReason;
-use agent_core::cluster::{Command, EventKind, SyncRule};
+use agent_core::cluster::{Command, SyncRule};
 use agent_core::ids::Epoch;
-use agent_core::site_handover::RemoteState;
-use agent_core::view::Upstream;
 use agent_decide::node::{Conf, NodeAction, Outcome};
 use agent_ports::trace::Traced;
 use agent_ports::wall_time::stamp as wall;
 use background::{spawn_background, spawn_job};
-use proposals::{PROPOSAL_TIMEOUT, propose, record_event};
+use divergence::{forget_later_timelines, mark_diverged, rewind, stop_diverged};
+use primary_shutdown::{restart_in_place, stop_primary};
+use proposals::{PROPOSAL_TIMEOUT, propose};
 use std::sync::Arc;
-use stop::{FENCE_TIMEOUT, stop, stop_for_restart, stop_primary};
+use stop::{FENCE_TIMEOUT, stop, stop_for_restart};
 
 /// Executes one action. Long actions are only started, and continue in the background.
 pub(super) async fn perform(
@@ -95,7 +99,7 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
             epoch,
             switchover,
             conf,
-        } => stop::restart_in_place(node, server, epoch, switchover, conf).await,
+        } => restart_in_place(node, server, epoch, switchover, conf).await,
         NodeAction::HastenShutdown => {
             tracing::info!("the server is shutting down without the agent's request");
             let hastened = server.instance.lifecycle().hasten_shutdown();
@@ -179,21 +183,6 @@ async fn fence(node: &Arc<Node>, server: &ManagedServer, epoch: Epoch, why: &str
     }
 }
 
-/// Marks a data directory that has run as a primary without the cluster's permission, and reports that once.
-async fn mark_diverged(node: &Arc<Node>, server: &ManagedServer, why: &str) -> Result<(), PerformError> {
-    // While the disk is slow, observations repeat what the directory had before the mark.
-    let is_newly_marked = server.instance.observer().mark_diverged(why).await?;
-    if is_newly_marked {
-        tracing::error!(
-            why,
-            "the data directory has diverged and cannot be used until it is rewound"
-        );
-        let text = format!("PostgreSQL was promoted or started as a primary outside pgctl: {why}");
-        record_event(node, EventKind::PromotedOutsidePgctl, text);
-    }
-    Ok(())
-}
-
 /// Runs `initdb`, once the cluster has chosen this node to create its database.
 async fn create_database(node: Arc<Node>) -> Result<(), PerformError> {
     // This agent's state may be too old to show that the database exists. A successful proposal confirms the choice
@@ -213,78 +202,6 @@ async fn create_database(node: Arc<Node>) -> Result<(), PerformError> {
     // Without the marker, `pgctl leave --node` keeps the server running.
     let _ = std::fs::write(server.instance.state_dir().join(super::INITDB_MARKER), "");
     Ok(())
-}
-
-/// In a standby cluster, replaces `from` by the primary of the source cluster, if that responds. A standby's control file
-/// stays on the old timeline until its next restartpoint, so `pg_rewind` would find nothing to do.
-async fn prefer_source_primary(node: &Node, server: &ManagedServer, from: Upstream) -> Upstream {
-    let state = node.consensus.state();
-    let Some(site) = state
-        .following
-        .as_ref()
-        .filter(|_| from.outside)
-        .map(|it| &it.site)
-    else {
-        return from;
-    };
-    let probed = Box::pin(server.instance.remote_servers().probe_site(site)).await;
-    let mut servers = site.servers.iter().cloned().zip(probed);
-    match servers.find(|(_, it)| matches!(it.state, RemoteState::Primary { .. })) {
-        Some(((host, port), _)) => Upstream { host, port, ..from },
-        None => from,
-    }
-}
-
-/// Rewinds the data directory to the timeline history of `from`, the upstream server in `epoch`.
-async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), PerformError> {
-    let server = server_of(&node)?;
-    let mut applied_conf = server.operation_lock.lock().await;
-    super::wal_backlog::archive_before_rewind(&node, server).await;
-    let from = prefer_source_primary(&node, server, from).await;
-    applied_conf.conf = None;
-    // If the agent dies during the rewind, its next start must not use the partial result.
-    node.record(Outcome::RewindBegan);
-    node.mark_broken().await?;
-    match server.instance.rewinder().rewind(&from).await {
-        Ok(report) => {
-            let kept = report.diverged_wal.as_deref().and_then(std::path::Path::to_str);
-            tracing::info!(fork = %report.fork, rewound = report.rewound, kept, "rewind completed");
-            if let Some(kept) = &report.diverged_wal {
-                record_event(
-                    &node,
-                    EventKind::DivergedWalKept,
-                    format!(
-                        "diverged WAL after {} was saved in {}",
-                        report.fork,
-                        kept.display()
-                    ),
-                );
-            }
-            // Data that was really rewound also needs more WAL to become consistent, which `mark_rewound` records.
-            if report.rewound {
-                node.mark_rewound(epoch).await?;
-            } else {
-                node.mark_following(epoch).await?;
-            }
-            node.record(Outcome::Rewound);
-            Ok(())
-        }
-        Err(error) => {
-            // If nothing was changed, the next agent must not take the data for broken either. It may be the last copy.
-            if server.instance.rewinder().half_rewound() {
-                node.mark_broken().await?;
-            } else {
-                node.mark_history_unknown().await?;
-            }
-            // After too many recorded failures, the node is reinitialized from a base backup. Count only those that
-            // this would cure: a problem with the data, or missing privileges on an upstream in another cluster
-            // (`outside`), where the role can always take a base backup.
-            if error.is_caused_by_data() || (from.outside && error.is_denied()) {
-                node.record(Outcome::RewindFailed(epoch));
-            }
-            Err(error.into())
-        }
-    }
 }
 
 /// Applies `conf` to the running server. With a `lineage`, also records that the data follows that epoch's timeline
@@ -318,87 +235,6 @@ async fn configure(
         node.mark_following(epoch).await?;
     }
     Ok(())
-}
-
-/// Stops a diverged standby. One that serves reads continues until the rewind source responds.
-async fn stop_diverged(
-    node: &Arc<Node>,
-    server: &ManagedServer,
-    epoch: Epoch,
-    source: &Upstream,
-) -> Result<(), PerformError> {
-    if !node.may_have_discarded_commits() {
-        server.instance.remote_servers().check_source(source).await?;
-    }
-    node.record(Outcome::FoundDiverged(epoch));
-    node.mark_history_unknown().await?;
-    stop(server).await
-}
-
-/// Stops a standby, and sets aside the files of the timelines after its end of WAL.
-async fn forget_later_timelines(node: &Arc<Node>, server: &ManagedServer) -> Result<(), PerformError> {
-    let mut applied = server.operation_lock.lock().await;
-    applied.conf = None;
-    // Only a disconnected standby's end of WAL is final. It may have entered the timeline since the decision.
-    let conf = server_conf(&node.conf_without_upstream());
-    let end = server.instance.standby().disconnect_upstream(&conf).await?;
-    if server
-        .instance
-        .wal_files()
-        .later_timelines(end.timeline)
-        .await?
-        .is_empty()
-    {
-        return Ok(());
-    }
-    stop::stop_locked(server, &mut applied, stop::STOP_STALL_TIMEOUT).await?;
-    server
-        .instance
-        .wal_files()
-        .set_later_timelines_aside(end.timeline)
-        .await?;
-    let text =
-        format!("restarting the standby without the history of the timelines after its end of WAL at {end}");
-    record_event(node, EventKind::TimelinesForgotten, text);
-    node.record(Outcome::TimelinesForgotten);
-    Ok(())
-}
-
-/// Restores the agent's lines in a configuration file that something else has replaced.
-pub(super) async fn restore_agent_lines(node: Arc<Node>) -> Result<(), TaskError> {
-    let server = server_of(&node)?;
-    let Some(file) = server.instance.config_files().overwritten_file().await else {
-        return Ok(());
-    };
-    let Ok(mut applied_conf) = server.operation_lock.try_lock() else {
-        return Ok(());
-    };
-    applied_conf.conf = None;
-    let conf = server_conf(&Conf::without_upstream(&node.consensus.state(), node.id()));
-    server.instance.config_files().restore_agent_lines(conf).await?;
-    tracing::warn!(
-        file,
-        "restored the agent's lines in a configuration file that was replaced"
-    );
-    record_event(
-        &node,
-        EventKind::ConfigurationRepaired,
-        format!("restored the agent's lines in \"{file}\""),
-    );
-    Ok(())
-}
-
-/// Ends the recovery that `pgctl restore` has set up in the data directory of a standby, which now streams.
-pub(super) async fn end_seeding(node: Arc<Node>) -> Result<(), TaskError> {
-    let server = server_of(&node)?;
-    if !server.instance.config_files().is_seeded().await {
-        return Ok(());
-    }
-    let Ok(mut applied_conf) = server.operation_lock.try_lock() else {
-        return Ok(());
-    };
-    applied_conf.conf = None;
-    Ok(server.instance.config_files().end_seeding().await?)
 }
 
 /// Records the current WAL flush position as the marker of a synchronous set change. The change completes when the new

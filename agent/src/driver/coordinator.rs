@@ -2,9 +2,9 @@
 //! updates the coordinator's memory from the nodes' reports. The leader then calls the pure function `decide`, and
 //! executes the actions that it returns.
 //!
-//! Most actions belong to a failover, which ends an epoch, the numbered period in which one node holds the lease and may
-//! be primary (see "The lease" in `docs/safety.md`). A failover first waits for the voters' `promises` to end, and then
-//! collects the members' `releases` of the old epoch.
+//! Most actions belong to a failover, which ends an epoch, the numbered period in which one node holds the lease and
+//! may be primary (see "The lease" in `docs/safety.md`). A failover first waits for the voters' `promises` to end, and
+//! then collects the members' `releases` of the old epoch.
 
 mod promises;
 mod releases;
@@ -228,7 +228,9 @@ impl Coordinator {
 
     async fn decide_and_execute(self: &Arc<Self>, state: &ClusterState) {
         // Refresh the local report, so that the decision does not use an outdated one.
-        self.node.reports.record_own(super::reporter::report(&self.node));
+        self.node
+            .reports
+            .record_own(super::node_report::report(&self.node));
         let (decision, blocker) = {
             let view = CoordinatorView {
                 me: self.node.id(),

@@ -5,8 +5,8 @@
 
 mod departure;
 
+use super::actions::primary_shutdown::stop_primary;
 use super::actions::proposals::PROPOSAL_TIMEOUT;
-use super::actions::stop::stop_primary;
 use super::node::{ManagedServer, Node};
 use agent_core::cluster::{
     Candidates, ClusterState, Command, Switchover, SwitchoverPhase, SwitchoverPolicy, TargetError,
@@ -144,7 +144,6 @@ fn is_holder(state: &ClusterState, me: NodeId) -> bool {
 
 /// Switches over to another node, if one is eligible now. Returns that node.
 async fn switch_over(node: &Arc<Node>, server: &ManagedServer) -> Result<NodeId, NoSwitchover> {
-    let me = node.id();
     let state = node.consensus.state();
     if state.pause.is_some() {
         return Err(NoSwitchover::Paused);
@@ -157,35 +156,28 @@ async fn switch_over(node: &Arc<Node>, server: &ManagedServer) -> Result<NodeId,
         to = state.name_of(to),
         "starting a switchover before system shutdown"
     );
-    // Wait until another node is the primary, or until it is clear that the switchover will not finish.
+    wait_for_new_primary(node, server, &request, to).await?;
+    Ok(to)
+}
+
+/// Waits until another node is the primary, or until it is clear that the switchover `request` will not finish.
+async fn wait_for_new_primary(
+    node: &Node,
+    server: &ManagedServer,
+    request: &RequestId,
+    target: NodeId,
+) -> Result<(), NoSwitchover> {
     let mut states = node.consensus.watch();
     let mut stopped_at: Option<Instant> = None;
     loop {
         let state = states.borrow_and_update().clone();
-        if !is_holder(&state, me) {
-            return Ok(to);
+        if !is_holder(&state, node.id()) {
+            return Ok(());
         }
-        if let Some(last) = state
-            .last_switchover
-            .as_ref()
-            .filter(|last| last.request == request)
-        {
-            return Err(NoSwitchover::Ended {
-                outcome: last.message.clone(),
-            });
-        }
-        let preparing = state
-            .switchover
-            .as_ref()
-            .is_some_and(|running| running.phase == SwitchoverPhase::Preparing);
-        if preparing && has_lost_standby(node, &state, to) {
-            // The target's host may be shutting down too, for example if the whole cluster is.
-            return Err(NoSwitchover::TargetLost {
-                name: state.name_of(to),
-            });
-        }
+        check_switchover_continues(node, &state, request, target)?;
         // Without a lease, the server can be running again as a standby, and no majority may be left to finish.
-        if server.instance.postmaster().borrow().is_some() && node.lease.status().valid() {
+        let runs_as_primary = server.instance.postmaster().borrow().is_some() && node.lease.status().valid();
+        if runs_as_primary {
             stopped_at = None;
         } else if stopped_at.get_or_insert_with(Instant::now).elapsed() > GRANT_TIMEOUT {
             return Err(NoSwitchover::NoNewPrimary);
@@ -195,6 +187,33 @@ async fn switch_over(node: &Arc<Node>, server: &ManagedServer) -> Result<NodeId,
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
+}
+
+/// Fails if the switchover `request` has ended, or has lost its target while it is being prepared.
+fn check_switchover_continues(
+    node: &Node,
+    state: &ClusterState,
+    request: &RequestId,
+    target: NodeId,
+) -> Result<(), NoSwitchover> {
+    if let Some(last) = &state.last_switchover
+        && last.request == *request
+    {
+        return Err(NoSwitchover::Ended {
+            outcome: last.message.clone(),
+        });
+    }
+    let is_preparing = state
+        .switchover
+        .as_ref()
+        .is_some_and(|running| running.phase == SwitchoverPhase::Preparing);
+    // The target's host may be shutting down too, for example if the whole cluster is.
+    if is_preparing && has_lost_standby(node, state, target) {
+        return Err(NoSwitchover::TargetLost {
+            name: state.name_of(target),
+        });
+    }
+    Ok(())
 }
 
 /// Proposes a switchover. Returns its request ID and target.

@@ -263,7 +263,8 @@ impl Node {
         self.server.is_none() || self.lock_state().applied.progress.settings_version.is_some()
     }
 
-    /// Returns whether this agent has caught up with a Raft leader and the other nodes, and serves if it is the primary.
+    /// Returns whether this agent has caught up with a Raft leader and the other nodes, and serves if it is the
+    /// primary.
     pub(crate) fn has_resumed(&self) -> bool {
         let (state, view) = (self.consensus.state(), self.reports.view());
         let leader = self.consensus.raft_leader().and_then(|id| view.reports.get(&id));
@@ -325,27 +326,37 @@ impl Node {
 
     /// Records that the data directory is intact, and follows the timeline history of `epoch`.
     pub(super) async fn mark_following(&self, epoch: Epoch) -> std::io::Result<()> {
-        self.set_data_state(Some(epoch), false).await
+        self.set_data_state(DataState {
+            lineage: Some(epoch),
+            broken: false,
+            rewound: false,
+        })
+        .await
     }
 
     /// Records that the data directory is not broken, but is not known to follow any epoch's timeline history.
     pub(super) async fn mark_history_unknown(&self) -> std::io::Result<()> {
-        self.set_data_state(None, false).await
+        self.set_data_state(DataState {
+            lineage: None,
+            broken: false,
+            rewound: false,
+        })
+        .await
     }
 
     /// Records that the data directory is unusable.
     pub(super) async fn mark_broken(&self) -> std::io::Result<()> {
-        self.set_data_state(None, true).await
-    }
-
-    /// `lineage` is the epoch whose timeline history the data directory follows. Only the caller waits for the disk.
-    async fn set_data_state(&self, lineage: Option<Epoch>, broken: bool) -> std::io::Result<()> {
-        self.update_data_state(|_| DataState {
-            lineage,
-            broken,
+        self.set_data_state(DataState {
+            lineage: None,
+            broken: true,
             rewound: false,
         })
         .await
+    }
+
+    /// Replaces the data state. Only the caller waits for the disk.
+    async fn set_data_state(&self, data_state: DataState) -> std::io::Result<()> {
+        self.update_data_state(|_| data_state).await
     }
 
     /// Records that a rewind or restore finished in `epoch`. The flag `rewound` means that the data needs more WAL to

@@ -13,11 +13,11 @@ mod upkeep;
 
 use super::action_task::ActionTask;
 use super::actions::background::spawn_background;
-use super::actions::{end_seeding, restore_agent_lines};
+use super::actions::config_repair::{end_seeding, restore_agent_lines};
 use super::node::{ManagedServer, Node};
 use super::rounds::IDLE_INTERVAL;
 use super::state::BackgroundTask;
-use super::{copy, promote, replay_conflicts, start, stop_reason};
+use super::{copy, replay_conflicts, start, stop_reason, timeline_archive};
 use crate::lease::LeaseStatus;
 use agent_core::cluster::ClusterState;
 use agent_core::ids::Epoch;
@@ -194,7 +194,7 @@ impl<'a> NodeLoop<'a> {
     fn maintain(&mut self, round: &Round) {
         let (node, server) = (self.node, self.server);
         upkeep::run_missed_demotion_hook(node, &round.pg.server);
-        promote::archive_history(node, server, &round.state);
+        timeline_archive::archive_history(node, server, &round.state);
         if round.running_actions.is_some() || node.clock.now() < self.next_maintenance {
             return;
         }
@@ -223,13 +223,7 @@ impl<'a> NodeLoop<'a> {
         let needs_nothing = wait == Wait::For(IDLE_INTERVAL)
             && self.actions.describe(self.node).is_none()
             && round.state.switchover.is_none();
-        // The renewal of a valid lease changes no decision of an idle node. But if renewals are at least as frequent
-        // as idle rounds, they set the pace of the loop.
-        let ignores_renewals = needs_nothing && round.lease.timing.renew() > IDLE_INTERVAL;
-        let is_event = |new: &LeaseStatus| {
-            let is_ignored = ignores_renewals && is_renewal(&round.lease, new);
-            *new != round.lease && !is_ignored
-        };
+        let is_event = |new: &LeaseStatus| is_lease_event(&round.lease, new, needs_nothing);
         let mut pause = match wait {
             Wait::For(pause) => pause,
             Wait::UntilUnlocked => LOCKED_INTERVAL,
@@ -252,6 +246,17 @@ impl<'a> NodeLoop<'a> {
             return ControlFlow::Continue(());
         }
     }
+}
+
+/// Returns whether the change of the lease from `old` to `new` wakes the loop.
+fn is_lease_event(old: &LeaseStatus, new: &LeaseStatus, is_idle: bool) -> bool {
+    if new == old {
+        return false;
+    }
+    // The renewal of a valid lease changes no decision of an idle node. But if renewals are at least as frequent as
+    // idle rounds, they set the pace of the loop.
+    let renewals_set_pace = old.timing.renew() <= IDLE_INTERVAL;
+    !is_idle || renewals_set_pace || !is_renewal(old, new)
 }
 
 /// Returns whether `new` only extends the valid lease `old`.

@@ -1,8 +1,13 @@
 //! Moves a standby's data directory aside, or deletes it, so that the node can be reinitialized from a new copy.
 //!
-//! The checks run before the server stops: a standby that cannot be replaced keeps serving. An operator's request is
-//! either recorded in the Raft log or, while the cluster's protocol version is too old for that, kept in the agent's
-//! memory. An epoch is a numbered period with at most one primary, so a new epoch means that the primary has changed.
+//! The checks run before the server stops: a standby that cannot be replaced keeps serving. A reinitialization has one
+//! of three origins:
+//!
+//! * A *replicated request* is an operator's request in the Raft log. Its start and its failure are recorded there.
+//! * A *local request* is one in the agent's memory, while the cluster's protocol version is too old for such records.
+//! * Without a request, the agent has decided on it, and never deletes the old data.
+//!
+//! An epoch is a numbered period with at most one primary, so a new epoch means that the primary has changed.
 
 use super::actions::proposals::record_event;
 use super::actions::stop::stop;
@@ -34,16 +39,11 @@ pub(super) async fn set_data_aside(
     let epoch = state.epoch;
     let pg = node.observed.borrow().as_ref().map(|(_, pg)| Arc::clone(pg));
     let replicated_request = pg.as_ref().and_then(|pg| state.reinit_due(node.id(), pg));
-    let is_requested = why == REINIT_REQUESTED;
-    if is_requested && replicated_request.is_none() && !node.lock_state().memory.reinit_requested {
-        // The request was paused or canceled after the decision.
-        return Ok(());
-    }
-    // Do not repeat a check that failed recently, unless an operator's request is pending.
-    if replicated_request.is_none()
-        && let Some(message) = node.lock_state().reinit.recent_blocker(node.clock.now())
-    {
-        return Err(ReinitError::StillBlocked(message.to_owned()).into());
+    if replicated_request.is_none() {
+        if is_request_withdrawn(node, why) {
+            return Ok(());
+        }
+        check_no_recent_blocker(node)?;
     }
     if let Err(error) = server.instance.remote_servers().check_source(source).await {
         skip_outside_source(node, source);
@@ -59,14 +59,28 @@ pub(super) async fn set_data_aside(
     let result = stop_and_move_data(node, server, why, source, epoch, request).await;
     // After a failure, a pending request would keep the standby from starting and from following a new primary.
     if let Err(error) = &result {
-        if let Some(reinit) = replicated_request {
-            fail_replicated_request(node, reinit, error.to_string()).await;
-        } else if request.is_some() {
-            node.record(Outcome::ReinitRequested(false));
-            record_event(node, EventKind::ReinitFailed, error.to_string());
+        match replicated_request {
+            Some(reinit) => fail_replicated_request(node, reinit, error.to_string()).await,
+            None if request.is_some() => fail_local_request(node, error.to_string()),
+            None => {}
         }
     }
     result
+}
+
+/// Returns whether the decision was made for an operator's request that has been paused or canceled since. Call it only
+/// without a replicated request.
+fn is_request_withdrawn(node: &Node, why: &str) -> bool {
+    why == REINIT_REQUESTED && !node.lock_state().memory.reinit_requested
+}
+
+/// Fails if the checks have failed recently, so that they are not repeated.
+fn check_no_recent_blocker(node: &Node) -> Result<(), ReinitError> {
+    let driver_state = node.lock_state();
+    match driver_state.reinit.recent_blocker(node.clock.now()) {
+        Some(message) => Err(ReinitError::StillBlocked(message.to_owned())),
+        None => Ok(()),
+    }
 }
 
 /// If `source` is in another cluster, records a failure, which sends the next attempt to that cluster's next server.
@@ -100,6 +114,12 @@ fn take_local_request(node: &Node) -> Option<ReinitRequest> {
     let mut driver_state = node.lock_state();
     let request = driver_state.reinit.request.take();
     request.filter(|_| driver_state.memory.reinit_requested)
+}
+
+/// Withdraws the local request, and records its failure as an event.
+fn fail_local_request(node: &Arc<Node>, failure: String) {
+    node.record(Outcome::ReinitRequested(false));
+    record_event(node, EventKind::ReinitFailed, failure);
 }
 
 /// Records in the Raft log that `reinit` has failed.

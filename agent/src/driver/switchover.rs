@@ -7,21 +7,21 @@
 //! The rehearsal and the pause only shorten or hide the interruption. They are skipped if the server is too unhealthy
 //! for them, because the switchover may then be the only way out. The checks before a promotion keep it safe.
 
+mod target;
+
 use super::actions::proposals::propose_until_committed;
 use super::error::TaskError;
 use super::node::{ManagedServer, Node, server_of};
 use crate::integrations::PauseError;
-use agent_core::cluster::{ClusterState, Command, PrimaryCondition, Switchover};
-use agent_core::ids::{NodeId, RequestId};
-use agent_core::view::{Preparation, SLOT_PREFIX, Server, StandbyConnection};
-use agent_decide::cluster::switchover_checks;
+use agent_core::cluster::{Command, PrimaryCondition, Switchover};
+use agent_core::ids::RequestId;
+use agent_core::view::{Preparation, Server};
 use agent_decide::node::Outcome;
 use agent_ports::wall_time::stamp as wall;
 use agent_postgres::PgError;
-use pg_formats::Lsn;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use units::{HumanDuration, Size};
+use units::HumanDuration;
 
 const POLL: Duration = Duration::from_millis(20);
 /// A rehearsal this short is not worth repeating.
@@ -32,10 +32,6 @@ const REHEARSAL_LIMIT_DIVISOR: u32 = 6;
 const CHECKPOINT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long clients stay paused if the coordinator does not proceed.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the target may take to copy a physical slot. Both the primary and the target look for new ones every 2 s.
-const SLOT_COPY_TIMEOUT: Duration = Duration::from_secs(6);
-/// By then, the primary reports each slot that can be copied.
-const SLOT_REPORT_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
 enum PrepareError {
@@ -56,6 +52,15 @@ enum PrepareError {
 /// time.
 fn is_short_enough(took: Duration, previous: Option<Duration>, limit: Duration) -> bool {
     took <= QUICK_REHEARSAL || (took <= limit && previous.is_some_and(|previous| took * 2 > previous))
+}
+
+/// The phase of the preparation, as the status report shows it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// Until the end of the first checkpoint. The deadline does not run yet.
+    FirstCheckpoint,
+    /// The deadline runs.
+    Timed,
 }
 
 /// The preparation of one switchover on the current primary.
@@ -86,7 +91,6 @@ pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), T
         switchover,
         deadline,
     };
-    // Rehearse, but stop with `None` if the switchover ends or changes in the meantime.
     let is_current = |current: &Option<Switchover>| current.as_ref() == Some(&preparer.switchover);
     let rehearsed = tokio::select! {
         rehearsed = preparer.rehearse() => Some(rehearsed),
@@ -94,23 +98,20 @@ pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), T
     };
     let outcome = match rehearsed {
         Some(Ok(())) => preparer.pause_clients().await,
-        Some(failure) => failure,
+        Some(Err(error)) => Err(error),
+        // The switchover has ended or changed in the meantime.
         None => Ok(()),
     };
-    // If the preparation has failed, end the switchover and record the reason.
     let result = match outcome {
         Ok(()) => Ok(()),
         Err(refusal) => {
             let why = format!("{refusal}; the primary is unchanged");
-            propose_until_committed(
-                &node,
-                Command::EndSwitchover {
-                    request,
-                    why,
-                    at: wall(),
-                },
-            )
-            .await
+            let end = Command::EndSwitchover {
+                request,
+                why,
+                at: wall(),
+            };
+            propose_until_committed(&node, end).await
         }
     };
     node.lock_state().primary.preparation = None;
@@ -118,9 +119,9 @@ pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), T
 }
 
 impl Preparer<'_> {
-    /// Publishes the progress in this node's status report. `checkpointing` is true until the end of the first
-    /// checkpoint, while `deadline` does not run yet. `obstacle` says what the switchover is waiting for.
-    fn report(&self, checkpointing: bool, obstacle: &str) {
+    /// Publishes the progress in this node's status report. `obstacle` says what the switchover is waiting for.
+    fn report(&self, phase: Phase, obstacle: &str) {
+        let checkpointing = phase == Phase::FirstCheckpoint;
         let preparation = Preparation {
             request: self.switchover.request.clone(),
             checkpointing,
@@ -166,7 +167,7 @@ impl Preparer<'_> {
 
     /// Reports what the switchover is waiting for, and fails once the deadline after `begun` has passed.
     fn report_obstacle(&self, begun: Instant, obstacle: String) -> Result<(), PrepareError> {
-        self.report(false, &obstacle);
+        self.report(Phase::Timed, &obstacle);
         if begun.elapsed() < self.deadline {
             Ok(())
         } else {
@@ -176,32 +177,16 @@ impl Preparer<'_> {
 
     /// Times a checkpoint and the target's replay of it, until together they are short enough or the deadline passes.
     async fn time_handover(&self) -> Result<(), PrepareError> {
-        let instance = &self.server.instance;
         self.wait_for_slot_copies().await;
-        self.report(true, "the primary is performing a checkpoint");
-        let mut checkpoint_time = instance
-            .checkpoints()
-            .timed_checkpoint(CHECKPOINT_STALL_TIMEOUT)
-            .await?;
+        self.report(Phase::FirstCheckpoint, "the primary is performing a checkpoint");
+        let mut checkpoint_time = self.time_checkpoint().await?;
         let begun = Instant::now();
         let limit = self.deadline / REHEARSAL_LIMIT_DIVISOR;
         let mut previous_total = None;
         loop {
-            // Measure how long the target needs to replay everything that is flushed now.
-            let flush_lsn = instance.checkpoints().current_wal_flush().await?;
-            let flushed_at = Instant::now();
-            while let Some(obstacle) = self.obstacle(flush_lsn).await {
-                self.report_obstacle(begun, obstacle)?;
-                tokio::time::sleep(POLL).await;
-            }
-            let replay_time = flushed_at.elapsed();
-            // A restart in place is expected to take as long as its shutdown.
-            let in_place = self.switchover.to == self.switchover.from;
-            if in_place
-                || self.switchover.is_emergency()
-                || self.is_failing()
-                || is_short_enough(checkpoint_time + replay_time, previous_total, limit)
-            {
+            let replay_time = self.time_replay(begun).await?;
+            let total = checkpoint_time + replay_time;
+            if self.accepts_any_duration() || is_short_enough(total, previous_total, limit) {
                 return Ok(());
             }
             self.report_obstacle(begun, format!(
@@ -211,123 +196,36 @@ impl Preparer<'_> {
                 HumanDuration(replay_time),
                 HumanDuration(limit.max(QUICK_REHEARSAL))
             ))?;
-            previous_total = Some(checkpoint_time + replay_time);
-            checkpoint_time = instance
-                .checkpoints()
-                .timed_checkpoint(CHECKPOINT_STALL_TIMEOUT)
-                .await?;
+            previous_total = Some(total);
+            checkpoint_time = self.time_checkpoint().await?;
         }
     }
 
-    /// Gives the target time to copy the physical slots of external receivers, which it lacks if a slot is new or its
-    /// own server has just started. The checks that follow see only the slots that have been reported.
-    async fn wait_for_slot_copies(&self) {
-        let Switchover { from, to, .. } = self.switchover;
-        if from == to || self.switchover.is_emergency() {
-            return;
-        }
-        let primary = self.server.instance.observer().observe().await;
-        // The slots that the target still lacks. Those of pgctl's standbys, and logical slots, are not awaited here.
-        let mut slots = primary.slot_names.unwrap_or_default();
-        slots.retain(|name| !name.starts_with(SLOT_PREFIX) && !primary.consumer_slots.contains_key(name));
-        let begun = Instant::now();
-        while !slots.is_empty() && begun.elapsed() < SLOT_COPY_TIMEOUT && !self.is_failing() {
-            self.report(true, "the target is copying replication slots");
-            let reports = self.node.reports.view();
-            let observation_of = |node| reports.reports.get(&node)?.1.pg.as_ref();
-            let copies = observation_of(to).and_then(|pg| pg.slot_names.as_ref());
-            slots.retain(|name| copies.is_none_or(|copies| !copies.contains(name)));
-            // A slot that the primary does not report cannot be copied.
-            let reported = observation_of(from).and_then(|pg| pg.external_slots.as_ref());
-            if let Some(reported) = reported.filter(|_| begun.elapsed() > SLOT_REPORT_DELAY) {
-                slots.retain(|name| reported.contains_key(name));
-            }
+    async fn time_checkpoint(&self) -> Result<Duration, PrepareError> {
+        let instance = &self.server.instance;
+        let took = instance
+            .checkpoints()
+            .timed_checkpoint(CHECKPOINT_STALL_TIMEOUT)
+            .await?;
+        Ok(took)
+    }
+
+    /// Measures how long the target needs to replay everything that is flushed now. The deadline runs from `begun`.
+    async fn time_replay(&self, begun: Instant) -> Result<Duration, PrepareError> {
+        let flush_lsn = self.server.instance.checkpoints().current_wal_flush().await?;
+        let flushed_at = Instant::now();
+        while let Some(obstacle) = self.obstacle(flush_lsn).await {
+            self.report_obstacle(begun, obstacle)?;
             tokio::time::sleep(POLL).await;
         }
+        Ok(flushed_at.elapsed())
     }
 
-    /// Returns the detail and remedy of the first switchover check that does not pass, if any.
-    fn blocked_check(&self) -> Option<String> {
-        let (state, reports) = (self.node.consensus.state(), self.node.reports.view());
-        // A check is `open` if it has passed. `found` is its detail message.
-        let checks = switchover_checks(&state, &reports, self.node.clock.now(), &self.switchover);
-        let check = checks.into_iter().find(|check| !check.open)?;
-        Some(format!("{} ({})", check.found, check.next.trim_end_matches('.')))
-    }
-
-    /// Returns the reason why the target could not take over at `flush_lsn` immediately, if any.
-    async fn obstacle(&self, flush_lsn: Lsn) -> Option<String> {
-        let Switchover { from, to, .. } = self.switchover;
-        let blocked = self.blocked_check();
-        // A restart in place has no target that must catch up.
-        if blocked.is_some() || from == to {
-            return blocked;
-        }
-        let (state, reports) = (self.node.consensus.state(), self.node.reports.view());
-        let name = state.name_of(to);
-        let target_observation = reports
-            .reports
-            .get(&to)
-            .and_then(|(_, report)| report.pg.as_ref());
-        let Server::Primary(primary) = self.server.instance.observer().observe().await.server else {
-            let has_replayed = target_observation.is_some_and(
-                |pg| matches!(&pg.server, Server::Standby(standby) if standby.replay >= flush_lsn),
-            );
-            return (!has_replayed && !self.is_failing()).then(|| "the primary is not responding".to_owned());
-        };
-        // The target must stream from this server, and have replayed up to `flush_lsn`. A WAL sender serves the target
-        // if its application name parses as one of that node's.
-        let senders = primary.standbys.iter().filter(|sender| {
-            state
-                .parse_application_name(to, &sender.application_name)
-                .is_some()
-        });
-        let Some(replayed) = senders.map(|sender| sender.replay).max() else {
-            // Next to a failing primary, the checks above decide whether the target must stream.
-            return (!self.is_failing())
-                .then(|| format!("node \"{name}\" is not streaming from the primary"));
-        };
-        let hint = match target_observation.map(|pg| &pg.server) {
-            Some(Server::Standby(standby)) if standby.replay_paused => {
-                "replay is paused, so run pg_wal_replay_resume() there"
-            }
-            _ => "check its disk, long queries and recovery_min_apply_delay",
-        };
-        let unreplayed_size = Size(primary.position.lsn.bytes_since(replayed));
-        if replayed < flush_lsn {
-            return Some(format!(
-                "node \"{name}\" has {unreplayed_size} of WAL left to replay; {hint}"
-            ));
-        }
-        self.missing_sync_standbys(&state, &primary.standbys, flush_lsn)
-    }
-
-    /// Describes a lack of synchronous standbys that have replayed up to `flush_lsn`. After the switchover, this node
-    /// replaces the target as a standby. So the new primary's first commit needs as many ready standbys as the current
-    /// synchronous rule does.
-    fn missing_sync_standbys(
-        &self,
-        state: &ClusterState,
-        senders: &[StandbyConnection],
-        flush_lsn: Lsn,
-    ) -> Option<String> {
-        // The rule requires confirmations from `k` of its members.
-        let rule = state.sync_rule().filter(|_| !self.is_failing())?;
-        let is_ready = |member: &&NodeId| {
-            senders.iter().any(|sender| {
-                sender.replay >= flush_lsn
-                    && state
-                        .parse_application_name(**member, &sender.application_name)
-                        .is_some()
-            })
-        };
-        let ready = rule.members.iter().filter(is_ready).count();
-        (ready < rule.k as usize).then(|| {
-            format!(
-                "only {ready} of the {} required synchronous standbys have replayed their WAL",
-                rule.k
-            )
-        })
+    /// Returns whether the switchover proceeds however long the rehearsal took.
+    fn accepts_any_duration(&self) -> bool {
+        // A restart in place is expected to take as long as its shutdown.
+        let is_restart_in_place = self.switchover.to == self.switchover.from;
+        is_restart_in_place || self.switchover.is_emergency() || self.is_failing()
     }
 
     /// Pauses the poolers, reports readiness, and waits for the coordinator.
@@ -345,7 +243,7 @@ impl Preparer<'_> {
             }
             paused => paused?,
         };
-        self.report(false, "waiting for the coordinator");
+        self.report(Phase::Timed, "waiting for the coordinator");
         // This tells the coordinator, through the next status report, that the primary is ready.
         self.node
             .record(Outcome::Prepared(Some(self.switchover.request.clone())));

@@ -12,16 +12,21 @@
 //!   agent.
 
 mod addresses;
+mod cluster_state;
+mod expiry;
 mod guard_link;
 mod pledge;
+mod renewal;
 mod shared;
 mod state;
 mod status;
 mod suspension;
 mod thread;
+mod voting;
 mod wire;
 
 pub use pledge::{Pledge, PledgeError, PledgeFile};
-pub use shared::{Fences, Lease, PacketFilterError, ReleaseAnswer};
+pub use shared::{Fences, Lease, PacketFilterError};
 pub use status::LeaseStatus;
 pub use thread::{StartError, start};
+pub use voting::ReleaseAnswer;

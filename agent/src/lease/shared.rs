@@ -7,21 +7,19 @@
 //! If the renewals stop, the holder's server is fenced (stopped). A packet filter, the kernel lease, blocks its clients
 //! before the deadline. At the deadline, a separate process, the guard, kills the server or suspends (freezes) it.
 //!
-//! Before a new primary can start, the voters must *pledge*, on disk, never to support the old epoch again
-//! (`Lease::release`). Unlike a promise, a pledge is permanent. A voter gives it only once its promise has expired, or
-//! a `FenceReceipt` confirms that the old primary has stopped.
+//! Before a new primary can start, the voters must *pledge*, on disk, never to support the old epoch again. The methods
+//! for that are in `voting`, and those that apply the replicated cluster state are in `cluster_state`.
 
 use super::addresses::Addresses;
+use super::expiry::Suspension;
 use super::guard_link::GuardLink;
-use super::pledge::{Pledge, PledgeError, PledgeFile};
+use super::pledge::{Pledge, PledgeFile};
 use super::state::LeaseState;
 use super::status::{LeaseStatus, keep_until};
-use super::wire::Key;
-use agent_core::cluster::{ClusterState, LeaseVoters, StonithMode};
+use agent_core::cluster::LeaseVoters;
 use agent_core::ids::{Epoch, NodeId};
-use agent_core::lease::{Holder, Support, Voter};
+use agent_core::lease::{Support, Voter};
 use agent_core::timing::Timing;
-use agent_core::view::{FenceReceipt, VoterReport};
 use agent_fencing::Fencer;
 use agent_fencing::clock;
 use agent_fencing::guard::Guard;
@@ -48,25 +46,8 @@ pub enum PacketFilterError {
     Failed(KernelLeaseError),
 }
 
-/// How often a member's name is resolved again.
-const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Replaces `RESOLVE_INTERVAL` while the member is silent.
-const SILENT_RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long a replaced datagram key is still accepted.
-const FORMER_KEY_GRACE: Duration = Duration::from_secs(60);
-
 /// How long to wait for the packet filter to open.
 const PACKET_FILTER_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// A voter's reply to a release request.
-#[derive(Debug)]
-pub enum ReleaseAnswer {
-    /// The pledge is on disk.
-    Pledged,
-    /// The voter is still bound for this long, and has not pledged.
-    Bound(Duration),
-}
 
 /// The mechanisms that kill the server or block its clients when the lease expires. A witness has none.
 #[derive(Clone, Default)]
@@ -93,14 +74,14 @@ pub(super) struct Shared {
     pub(super) fencer: Option<Fencer>,
     pub(super) kernel: Option<KernelLease>,
     /// Resolves the members' host names in the background, and caches the addresses.
-    names: AddressCache,
+    pub(super) names: AddressCache,
     /// The number of iterations of the lease thread.
     pub(super) iterations: AtomicU64,
     /// Stores the voter's pledge, and the longest promise that it may give.
-    file: PledgeFile,
+    pub(super) file: PledgeFile,
     /// The latest pledge that is known to be durable. The lock serializes writes of the pledge file, so that an older
     /// pledge never replaces a newer one.
-    durable_pledge: Mutex<Epoch>,
+    pub(super) durable_pledge: Mutex<Epoch>,
 }
 
 impl Shared {
@@ -193,142 +174,6 @@ impl Lease {
         self.shared.status.subscribe()
     }
 
-    /// Applies the replicated state: epoch, lease holder, voters, addresses and timing. Never blocks.
-    ///
-    /// A voter with an unresolved name gets renewals once it is resolved ([`Lease::refresh_addresses`]). Timing that
-    /// needs a longer promise than the local voter may give ([`Lease::allows_promise`]) is not applied yet.
-    pub fn apply_cluster_state(&self, me: NodeId, state: &ClusterState) {
-        // Look up each member's cached addresses before taking the lock.
-        let names = state.members.iter().map(|(node, member)| (*node, &member.peer));
-        let resolved = names
-            .clone()
-            .map(|(_, name)| self.shared.names.cached(name, RESOLVE_INTERVAL));
-        let resolved: Vec<_> = resolved.collect();
-        let mut lease_state = self.shared.lock();
-        lease_state.me = me;
-        update_key(&mut lease_state, state);
-        lease_state
-            .peers
-            .set_members(names.clone().map(|(node, name)| (node, name.clone())).collect());
-        for ((node, name), resolved) in names.zip(resolved) {
-            lease_state.peers.set_resolved(node, name, resolved);
-        }
-        if state.voters.has_old_sets() && lease_state.voters.version != state.voters.version {
-            // The membership has changed, and the old voters are needed until the next renewal. So renew at once.
-            lease_state.next_renewal = clock::read();
-        }
-        lease_state.voters = state.voters.clone();
-        // Suspension needs all agents to understand protocol version (`level`) 3, because older voters take a suspended
-        // node's probe (a renewal without a promise) for a sign of new commits. It also needs STONITH to be off,
-        // because STONITH would power off a node that gives no fence receipt.
-        lease_state.may_suspend = state.level >= 3 && state.settings.stonith == StonithMode::None;
-        if lease_state.voter.promise_limit() >= state.settings.timing.promise() {
-            lease_state.timing = state.settings.timing;
-        }
-        let renew_interval = lease_state.timing.renew();
-        lease_state.peers.set_interval(renew_interval);
-        self.update_holder_role(&mut lease_state, state);
-        self.shared.publish(&lease_state);
-        drop(lease_state);
-        self.wake();
-    }
-
-    /// Starts, keeps or drops the role of lease holder, as the cluster state says.
-    fn update_holder_role(&self, lease_state: &mut LeaseState, state: &ClusterState) {
-        let lease_duration = lease_state.timing.lease();
-        let held_epoch = lease_state.holder.as_ref().map(Holder::epoch);
-        match (state.holder == Some(lease_state.me), held_epoch) {
-            // This node remains the holder of the same epoch.
-            (true, Some(epoch)) if epoch == state.epoch => {
-                if let Some(holder) = lease_state.holder.as_mut() {
-                    holder.set_lease(lease_duration);
-                }
-            }
-            // This node has been granted a new epoch, which it has neither fenced nor pledged to reject.
-            (true, _) if state.epoch > lease_state.fenced && state.epoch >= lease_state.voter.pledge() => {
-                lease_state.previous_holder = lease_state.holder.take();
-                lease_state.holder = Some(Holder::new(state.epoch, lease_duration));
-                lease_state.next_renewal = clock::read();
-            }
-            (false, Some(epoch)) => {
-                // Another node holds a later epoch, so this node's lease has ended, whatever its clocks say.
-                lease_state.holder = None;
-                lease_state.previous_holder = None;
-                if lease_state.fenced < epoch
-                    && let Some(fencer) = &self.shared.fencer
-                {
-                    fencer.on_lease_end(epoch);
-                }
-            }
-            // Either this node neither is nor was the holder, or it was granted an epoch that it has already
-            // fenced or pledged to reject.
-            _ => {}
-        }
-    }
-
-    /// Applies the latest resolved addresses, and starts background lookups for outdated ones. The names of silent
-    /// voters are resolved more often.
-    pub fn refresh_addresses(&self) {
-        let now = clock::read();
-        let lease_state = self.shared.lock();
-        let others = lease_state
-            .peers
-            .names()
-            .filter(|(node, ..)| *node != lease_state.me);
-        let lookups: Vec<(NodeId, String, Duration)> = others
-            .map(|(node, name, last_heard)| {
-                let max_age = match lease_state.is_silent(last_heard, now) {
-                    true => SILENT_RESOLVE_INTERVAL,
-                    false => RESOLVE_INTERVAL,
-                };
-                (node, name.to_owned(), max_age)
-            })
-            .collect();
-        drop(lease_state);
-        let mut changed = false;
-        for (node, name, max_age) in lookups {
-            let resolved = self.shared.names.cached(&name, max_age);
-            changed |= self.shared.lock().peers.set_resolved(node, &name, resolved);
-        }
-        if changed {
-            // Renew immediately, because a voter that was unreachable may now be reachable.
-            self.shared.lock().next_renewal = now;
-            self.wake();
-        }
-    }
-
-    /// Returns whether the local voter may give a promise of this duration; see [`Lease::allow_promises`].
-    #[must_use]
-    pub fn allows_promise(&self, promise: Duration) -> bool {
-        self.shared.lock().voter.promise_limit() >= promise
-    }
-
-    /// Raises the voter's longest promise to `limit`, after storing it in the pledge file.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be written. The voter then still gives shorter promises.
-    pub fn allow_promises(&self, limit: Duration) -> Result<(), PledgeError> {
-        let _write_guard = self
-            .shared
-            .durable_pledge
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let pledge = {
-            let lease_state = self.shared.lock();
-            if lease_state.voter.promise_limit() >= limit {
-                return Ok(());
-            }
-            Pledge {
-                epoch: lease_state.voter.pledge(),
-                promise_limit: limit,
-            }
-        };
-        self.shared.file.store(pledge)?;
-        self.shared.lock().voter.allow_promises(limit);
-        Ok(())
-    }
-
     /// Returns the longest delay of a lease datagram from each node since both agents started. To notice restarts, it
     /// first records `incarnations`, the start counter of each peer's agent.
     #[must_use]
@@ -338,75 +183,6 @@ impl Lease {
             lease_state.peers.set_incarnation(*node, *incarnation);
         }
         lease_state.peers.longest_silences_ms()
-    }
-
-    /// Makes the voter ignore the renewals of `epoch`, until the next call. Its promises stay in force.
-    pub fn withhold(&self, epoch: Option<Epoch>) {
-        self.shared.lock().withheld = epoch;
-    }
-
-    /// Returns the voter's report for the coordinator. `next` is the epoch that would follow the current one.
-    #[must_use]
-    pub fn voter_report(&self, next: Epoch) -> VoterReport {
-        self.shared.lock().voter.report(next, clock::read())
-    }
-
-    /// Returns how much longer this node is bound to epochs below `next`. The voter first records `receipt`, which can
-    /// end its promise early.
-    #[must_use]
-    pub fn bound_for(&self, next: Epoch, receipt: Option<&FenceReceipt>) -> Duration {
-        let mut lease_state = self.shared.lock();
-        if let Some(receipt) = receipt {
-            lease_state.voter.on_receipt(receipt);
-        }
-        lease_state.bound_for(next, clock::read())
-    }
-
-    /// Gives up the epochs below `next` by pledging never to support them again, unless this node is still bound. The
-    /// voter first records `receipt`, which can end its promise early. Blocks until the pledge is on disk.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the pledge cannot be written. Unless it has reached the file, the voter then withdraws it, and keeps
-    /// renewing the current lease.
-    pub fn release(&self, next: Epoch, receipt: Option<&FenceReceipt>) -> Result<ReleaseAnswer, PledgeError> {
-        let mut durable = self
-            .shared
-            .durable_pledge
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let pledge = {
-            let mut lease_state = self.shared.lock();
-            if let Some(receipt) = receipt {
-                lease_state.voter.on_receipt(receipt);
-            }
-            let bound = lease_state.bound_for(next, clock::read());
-            if !bound.is_zero() {
-                return Ok(ReleaseAnswer::Bound(bound));
-            }
-            lease_state.voter.release(next);
-            self.shared.publish(&lease_state);
-            Pledge {
-                epoch: lease_state.voter.pledge(),
-                promise_limit: lease_state.voter.promise_limit(),
-            }
-        };
-        if pledge.epoch > *durable {
-            let stored = self.shared.file.store(pledge);
-            stored.inspect_err(|_| self.withdraw_unwritten_pledge(*durable))?;
-            *durable = pledge.epoch;
-        }
-        Ok(ReleaseAnswer::Pledged)
-    }
-
-    /// After a failed write, returns the voter to the pledge that the file has. That is the new one if only the final
-    /// fsync failed. It must then stay in force, because a restarted agent would repeat it without a quarantine.
-    fn withdraw_unwritten_pledge(&self, durable: Epoch) {
-        if let Ok(in_file) = self.shared.file.load() {
-            let mut lease_state = self.shared.lock();
-            lease_state.voter.withdraw_pledge(in_file.epoch.max(durable));
-            self.shared.publish(&lease_state);
-        }
     }
 
     /// Records that the server of `epoch` was fenced. This agent never renews that epoch again.
@@ -474,10 +250,7 @@ impl Lease {
             timing: Timing::default(),
             next_renewal: now,
             guard_link: fences.guard.map(GuardLink::new),
-            suspension: Duration::ZERO,
-            may_suspend: false,
-            restart_by: None,
-            last_suspended: None,
+            suspension: Suspension::default(),
             withheld: None,
         };
         let status = watch::channel(lease_state.status()).0;
@@ -495,17 +268,5 @@ impl Lease {
         Lease {
             shared: Arc::new(shared),
         }
-    }
-}
-
-/// Updates the key that authenticates the datagrams. A replaced key stays valid for a while.
-fn update_key(lease_state: &mut LeaseState, state: &ClusterState) {
-    let key = Key::derive(&state.cluster_id, state.secrets.replication_password.expose());
-    if let Some(former) = lease_state
-        .key
-        .replace(key.clone())
-        .filter(|former| *former != key)
-    {
-        lease_state.former_key = Some((former, clock::read().plus(FORMER_KEY_GRACE)));
     }
 }

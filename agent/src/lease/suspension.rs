@@ -23,20 +23,21 @@ impl Lease {
     /// the guard stalls between checking a deadline and thawing the server.
     pub fn allow_suspension(&self, limit: Duration) {
         if self.shared.kernel.is_some() {
-            self.shared.lock().suspension = limit;
+            self.shared.lock().suspension.limit = limit;
         }
     }
 
     /// Returns for how long an expired lease may freeze the server.
     #[must_use]
     pub fn suspension_time(&self) -> Duration {
-        self.shared.lock().suspension
+        self.shared.lock().suspension.limit
     }
 
     /// Prepares for the case that the restarted agent is too late to renew the lease: asks the guard to freeze the
     /// server rather than kill it, and the voters to wait. Does nothing without the kernel lease or a valid lease.
     pub async fn prepare_restart(&self) {
-        let (Some(kernel_lease), true) = (&self.shared.kernel, self.status().valid()) else {
+        let has_lease = self.status().valid();
+        let Some(kernel_lease) = self.shared.kernel.as_ref().filter(|_| has_lease) else {
             return;
         };
         let restart_deadline = {
@@ -45,12 +46,15 @@ impl Lease {
             // frozen.
             let restart_wait = RESTART_TIMEOUT
                 .max(lease_state.timing.promise() + lease_state.timing.renew())
-                .min(lease_state.suspension);
+                .min(lease_state.suspension.limit);
             // A wait no longer than the voters' ordinary promise would gain nothing.
-            if !lease_state.may_suspend || restart_wait <= lease_state.timing.promise() {
+            if !lease_state.suspension.is_allowed_by_cluster || restart_wait <= lease_state.timing.promise() {
                 return;
             }
-            *lease_state.restart_by.insert(clock::read().plus(restart_wait))
+            *lease_state
+                .suspension
+                .restart_by
+                .insert(clock::read().plus(restart_wait))
         };
         self.wake();
         // The preparation needs the agreement of the guard, the packet filter and the voters.

@@ -159,7 +159,7 @@ fn do_due_work(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
     // If the lease has expired, or the guard has already killed the server, have the fencer kill the server's
     // processes.
     let epoch_killed_by_guard = lease_state.synchronize_guard(now);
-    if let Some(epoch) = lease_state.expired_epoch(now).max(epoch_killed_by_guard)
+    if let Some(epoch) = lease_state.end_expired_lease(now).max(epoch_killed_by_guard)
         && let Some(fencer) = &shared.fencer
     {
         fencer.on_lease_end(epoch);

@@ -10,7 +10,7 @@
 use super::Group;
 use super::results::remedy;
 use crate::driver::node::Node;
-use crate::driver::reporter::fencing_report;
+use crate::driver::node_report::fencing_report;
 use crate::integrations::VirtualIp;
 use crate::node_file::{Rejection, Source};
 use agent_config::NodeConfig;

@@ -26,6 +26,7 @@ use location::{Location, Start};
 use proto::peer;
 use std::collections::BTreeSet;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -86,24 +87,16 @@ pub(crate) async fn verify(
     let current = Location::current(directory, &context.config.member.peer).map_err(io_error)?;
     let previous = Location::load(directory)?;
     let start_kind = current.start_after(previous.as_ref());
-    if let Some(identity) = context
-        .identity_store
-        .get()
-        .filter(|_| start_kind != Start::Restart)
+    if let Some(identity) = context.identity_store.get()
+        && start_kind != Start::Restart
     {
         // This start has reported nothing yet, so the others can have seen at most the previous incarnation.
-        let mut claim = claim(
-            context,
-            &identity,
-            state,
-            last_index,
-            incarnation.saturating_sub(1),
-        );
+        let last_incarnation = incarnation.saturating_sub(1);
+        let mut claim = claim(context, &identity, state, last_index, last_incarnation);
         // The original of a copy would still answer at this node's previous address.
-        claim.addresses.extend(match &previous {
-            Some(previous) => Some(previous.peer.clone()),
-            None => state.members.get(&identity.node_id).map(|it| it.peer.clone()),
-        });
+        claim
+            .addresses
+            .extend(previous_address(previous.as_ref(), state, identity.node_id));
         // `Unrecorded` means that the previous agent version stored no location. The other members are not queried in
         // that case, because an upgraded primary must renew its lease and cannot wait for members that are down.
         let members = match start_kind {
@@ -112,16 +105,31 @@ pub(crate) async fn verify(
         };
         wait_for_verdict(context, &claim, start_kind, &members).await?;
     }
-    if previous.as_ref() != Some(&current) {
-        match current.store(directory) {
-            // With the previous record, the next start repeats this check.
-            Err(error) if previous.is_some() && agent_ports::reserve::is_out_of_space(&error) => {
-                tracing::warn!(%error, "could not record the location of the state directory");
-            }
-            stored => stored.map_err(io_error)?,
-        }
-    }
+    record_location(directory, &current, previous.as_ref()).map_err(io_error)?;
     Ok(())
+}
+
+/// Returns the address of `node` at its previous start. Without a recorded location, it comes from the cluster state.
+fn previous_address(previous: Option<&Location>, state: &ClusterState, node: NodeId) -> Option<String> {
+    match previous {
+        Some(location) => Some(location.peer.clone()),
+        None => state.members.get(&node).map(|member| member.peer.clone()),
+    }
+}
+
+/// Stores the `current` location, if it has changed.
+fn record_location(directory: &Path, current: &Location, previous: Option<&Location>) -> io::Result<()> {
+    if previous == Some(current) {
+        return Ok(());
+    }
+    match current.store(directory) {
+        // With the previous record, the next start repeats the check.
+        Err(error) if previous.is_some() && agent_ports::reserve::is_out_of_space(&error) => {
+            tracing::warn!(%error, "could not record the location of the state directory");
+            Ok(())
+        }
+        stored => stored,
+    }
 }
 
 /// Queries the other agents until their replies show whether this agent may proceed, and publishes why it waits.

@@ -192,6 +192,14 @@ pub struct DiskWorker {
     jobs: mpsc::UnboundedReceiver<Job>,
 }
 
+/// Consecutive writes, which share one fsync.
+#[derive(Default)]
+struct PendingWrites {
+    records: Vec<peer::Record>,
+    /// The callback of each write.
+    waiting: Vec<Completion>,
+}
+
 /// The maximum number of jobs in one durable write.
 const MAX_GROUP_JOBS: usize = 256;
 /// The delay before a failed write is repeated. It doubles up to the maximum.
@@ -254,32 +262,31 @@ impl DiskWorker {
         {
             queue.push(job.0);
         }
-        // Collect the records and callbacks of consecutive writes. Flush them before any other task, to keep the order.
-        let mut records = Vec::new();
-        let mut waiting = Vec::new();
+        // Collect consecutive writes. Flush them before any other task, to keep the order.
+        let mut writes = PendingWrites::default();
         for task in queue {
             match task {
-                Task::Write { records: more, done } => {
-                    records.extend(more);
-                    waiting.push(done);
+                Task::Write { records, done } => {
+                    writes.records.extend(records);
+                    writes.waiting.push(done);
                 }
                 Task::Compact { done } => {
-                    self.flush(&mut records, &mut waiting);
+                    self.flush(&mut writes);
                     self.attempt(done, DiskWorker::compact);
                 }
                 Task::Snapshot { snapshot, done } => {
-                    self.flush(&mut records, &mut waiting);
+                    self.flush(&mut writes);
                     self.attempt(done, |worker| worker.store_snapshot(&snapshot));
                 }
                 Task::Close { done } => {
-                    self.flush(&mut records, &mut waiting);
+                    self.flush(&mut writes);
                     self.close();
                     done(Ok(()));
                     return false;
                 }
             }
         }
-        self.flush(&mut records, &mut waiting);
+        self.flush(&mut writes);
         true
     }
 
@@ -291,11 +298,11 @@ impl DiskWorker {
     }
 
     /// Writes all collected records with one fsync, and completes their jobs.
-    fn flush(&mut self, records: &mut Vec<peer::Record>, waiting: &mut Vec<Completion>) {
+    fn flush(&mut self, writes: &mut PendingWrites) {
+        let PendingWrites { records, waiting } = std::mem::take(writes);
         if waiting.is_empty() {
             return;
         }
-        let (records, waiting) = (std::mem::take(records), std::mem::take(waiting));
         let complete_all: Completion = Box::new(move |outcome| {
             for done in waiting {
                 done(match &outcome {
@@ -331,28 +338,19 @@ impl DiskWorker {
     fn repeat_until_written(&mut self, work: impl Fn(&mut DiskWorker) -> io::Result<()>) -> io::Result<()> {
         let mut delay = MIN_RETRY_DELAY;
         while let Err(error) = work(self) {
-            let hint = match agent_ports::reserve::is_out_of_space(&error) {
-                true => "free space on its disk",
-                false => "check its disk",
-            };
-            let message = format!(
-                "could not write the Raft state in \"{}\": {error}; {hint}",
-                self.directory.display_path("")
-            );
-            if self
+            let message = self.describe_write_error(&error);
+            let is_first_error = self
                 .health
                 .0
                 .lock()
                 .write_error
                 .replace(message.clone())
-                .is_none()
-            {
+                .is_none();
+            if is_first_error {
                 tracing::error!("{message}");
             }
-            if error.kind() == io::ErrorKind::FileTooLarge
-                || self.health.0.lock().is_closing
-                || self.jobs.is_closed()
-            {
+            let can_never_succeed = error.kind() == io::ErrorKind::FileTooLarge;
+            if can_never_succeed || self.is_shutting_down() {
                 return Err(io::Error::new(error.kind(), message));
             }
             std::thread::sleep(delay);
@@ -362,6 +360,21 @@ impl DiskWorker {
             tracing::info!("the Raft state can be written again");
         }
         Ok(())
+    }
+
+    fn describe_write_error(&self, error: &io::Error) -> String {
+        let hint = match agent_ports::reserve::is_out_of_space(error) {
+            true => "free space on its disk",
+            false => "check its disk",
+        };
+        format!(
+            "could not write the Raft state in \"{}\": {error}; {hint}",
+            self.directory.display_path("")
+        )
+    }
+
+    fn is_shutting_down(&self) -> bool {
+        self.health.0.lock().is_closing || self.jobs.is_closed()
     }
 
     /// Appends `batch` as one frame, after removing what a failed attempt has left.

@@ -8,6 +8,7 @@
 //! Invariant: from receiving a deadline until it has killed the server, the guard accesses no disk and waits for no
 //! other process.
 
+mod log;
 mod process;
 mod supervisor;
 mod wire;

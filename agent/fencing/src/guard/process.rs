@@ -1,11 +1,19 @@
 //! The main loop of the guard, a separate process that kills the PostgreSQL server when the primary's lease (its
 //! time-limited permission to accept writes) expires.
 //!
-//! One thread waits for the deadline and for messages (frames) from the agent, and another writes the log. The guard is
-//! "armed" while it has a deadline, which belongs to an epoch, one primary's numbered tenure. The agent can "defer" the
-//! kill: the guard then only freezes the server at the deadline, and thaws it if the lease is renewed in time. See "The
-//! guard" in `docs/safety.md`.
+//! One thread waits for the deadline and for messages (frames) from the agent. Each deadline belongs to an epoch, one
+//! primary's numbered tenure. `GuardState` decides what is due, and this module performs it:
+//!
+//! | State    | Entered when                                          | At the deadline         |
+//! |----------|-------------------------------------------------------|-------------------------|
+//! | unarmed  | the guard starts, or the server has stopped           | there is none           |
+//! | armed    | the agent sends a deadline (`Arm`)                    | kill the server         |
+//! | deferred | the agent also sends a later time to kill (`Defer`)   | freeze the server       |
+//!
+//! A frozen server is thawed if the lease is renewed in time, and killed otherwise. See "The guard" in
+//! `docs/safety.md`.
 
+use super::log::Log;
 use super::wire::{FRAME_LEN, Frame};
 use super::{KILL_RECORD, SocketPath, listen};
 use crate::Kill;
@@ -18,9 +26,9 @@ use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::time::TimeSpec;
 use socket2::Socket;
 use std::fs::OpenOptions;
+use std::ops::ControlFlow;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 use tracing::Level;
 
@@ -108,7 +116,7 @@ pub fn run(hooks: &GuardHooks) -> Result<(), GuardError> {
         failed_kill: None,
         log,
     };
-    while guard.run_once() {}
+    while guard.run_once().is_continue() {}
     guard
         .log
         .write(Level::INFO, "guard is no longer needed and is exiting".to_owned());
@@ -162,9 +170,21 @@ impl FailedKill {
 }
 
 impl Guard<'_> {
-    /// Runs one iteration. Returns `false` if the guard should exit.
-    fn run_once(&mut self) -> bool {
+    /// Runs one iteration. Breaks if the guard should exit.
+    fn run_once(&mut self) -> ControlFlow<()> {
         self.freeze_if_due();
+        self.kill_if_due();
+        let is_idle = self.agents.is_empty() && self.guard_state.armed().is_none();
+        if !is_idle {
+            self.idle_since = None;
+        } else if self.idle_since.get_or_insert_with(Instant::now).elapsed() >= IDLE_TIMEOUT {
+            return ControlFlow::Break(());
+        }
+        self.serve_agents(self.time_until_work())
+    }
+
+    /// Kills the server if its time has come, unless a failed attempt is still waiting for its retry.
+    fn kill_if_due(&mut self) {
         let epoch_to_kill = self.guard_state.kill_due((self.hooks.now)());
         let is_waiting_to_retry = self
             .failed_kill
@@ -174,15 +194,6 @@ impl Guard<'_> {
         {
             self.kill_server(epoch);
         }
-        let is_idle = self.agents.is_empty() && self.guard_state.armed().is_none();
-        self.idle_since = is_idle.then(|| self.idle_since.unwrap_or_else(Instant::now));
-        if self
-            .idle_since
-            .is_some_and(|since| since.elapsed() >= IDLE_TIMEOUT)
-        {
-            return false;
-        }
-        self.serve_agents(self.time_until_work())
     }
 
     /// Returns the time until the next deadline, or the next retry of a failed kill.
@@ -196,34 +207,31 @@ impl Guard<'_> {
         }
     }
 
-    /// Waits for at most `wait` for connections and frames, and handles them. Returns `false` if an agent has asked the
-    /// guard to exit.
-    fn serve_agents(&mut self, wait: Duration) -> bool {
-        // `ready` has one flag for the listener, followed by one for each agent.
-        let ready = wait_until_readable(&self.listener, &self.agents, wait);
-        // Accept a new agent if the listener is ready. Then serve the readable agents, and keep those still connected.
-        if ready.first() == Some(&true)
+    /// Waits for at most `wait` for connections and frames, and handles them. Breaks if an agent has asked the guard to
+    /// exit.
+    fn serve_agents(&mut self, wait: Duration) -> ControlFlow<()> {
+        let readable = wait_until_readable(&self.listener, &self.agents, wait);
+        if readable.listener
             && let Ok((agent, _)) = self.listener.accept()
             && agent.set_nonblocking(true).is_ok()
         {
             self.agents.push(agent);
         }
-        let readable: Vec<bool> = ready.into_iter().skip(1).collect();
-        let mut retire = false;
+        let mut flow = ControlFlow::Continue(());
         let mut connected = Vec::new();
         for (index, agent) in std::mem::take(&mut self.agents).into_iter().enumerate() {
-            if !readable.get(index).copied().unwrap_or(false) {
+            if !readable.agents.contains(&index) {
                 connected.push(agent);
                 continue;
             }
             match self.handle_frames(&agent) {
                 ReadOutcome::Drained => connected.push(agent),
-                ReadOutcome::Retire => retire = true,
+                ReadOutcome::Retire => flow = ControlFlow::Break(()),
                 ReadOutcome::Closed => {}
             }
         }
         self.agents = connected;
-        !retire
+        flow
     }
 
     /// Reads and answers all pending frames of one agent.
@@ -376,7 +384,7 @@ impl Guard<'_> {
                     ),
                 );
                 if outcome.processes > 0 {
-                    self.log.send(Entry::Killed(epoch));
+                    self.log.record_kill(epoch);
                 }
             }
             Err(why) => {
@@ -410,58 +418,31 @@ fn receive(agent: &Socket, bytes: &mut [u8; FRAME_LEN]) -> std::io::Result<usize
     std::io::Read::read(&mut reader, bytes)
 }
 
-/// Waits until a socket is readable. Returns the readiness of each, starting with the listener.
-fn wait_until_readable(listener: &Socket, agents: &[Socket], wait: Duration) -> Vec<bool> {
+/// The sockets that have input or were closed.
+#[derive(Default)]
+struct Readable {
+    listener: bool,
+    /// Positions in the list of agents.
+    agents: Vec<usize>,
+}
+
+/// Waits for at most `wait` until a socket is readable.
+fn wait_until_readable(listener: &Socket, agents: &[Socket], wait: Duration) -> Readable {
     let mut polled: Vec<PollFd<'_>> = std::iter::once(listener)
         .chain(agents)
         .map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN))
         .collect();
     if ppoll(&mut polled, Some(TimeSpec::from_duration(wait)), None).is_err() {
-        return Vec::new();
+        return Readable::default();
     }
-    polled
-        .iter()
-        .map(|fd| fd.revents().is_some_and(|events| !events.is_empty()))
-        .collect()
-}
-
-/// Writes the log on a separate thread, because the log's reader may be as stuck as the agent.
-struct Log {
-    entries: Option<SyncSender<Entry>>,
-}
-
-enum Entry {
-    Line(Level, String),
-    /// Records in a file that the guard has killed this epoch's server, for the cluster's history.
-    Killed(Epoch),
-}
-
-impl Log {
-    fn start(kill_record: PathBuf) -> Log {
-        let (entries, receiver) = sync_channel(64);
-        let writer = std::thread::Builder::new().name("log".to_owned()).spawn(move || {
-            for entry in receiver {
-                match entry {
-                    Entry::Line(Level::INFO, line) => tracing::info!("{line}"),
-                    Entry::Line(_, line) => tracing::warn!("{line}"),
-                    // Without the record, the history only lacks the cause.
-                    Entry::Killed(epoch) => drop(std::fs::write(&kill_record, epoch.0.to_string())),
-                }
-            }
-        });
-        Log {
-            entries: writer.ok().map(|_| entries),
-        }
-    }
-
-    fn write(&self, level: Level, line: String) {
-        self.send(Entry::Line(level, line));
-    }
-
-    /// Queues an entry, or drops it if the queue is full.
-    fn send(&self, entry: Entry) {
-        if let Some(entries) = &self.entries {
-            let _ = entries.try_send(entry);
-        }
+    let has_event = |position: usize| {
+        polled[position]
+            .revents()
+            .is_some_and(|events| !events.is_empty())
+    };
+    // The listener comes first in `polled`.
+    Readable {
+        listener: has_event(0),
+        agents: (0..agents.len()).filter(|index| has_event(index + 1)).collect(),
     }
 }

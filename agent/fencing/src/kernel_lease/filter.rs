@@ -53,6 +53,14 @@ const PROBE_TIMER: Duration = Duration::from_secs(1);
 /// Table flags that keep other processes from changing the table, and let it outlive this process.
 const PROTECTED_FLAGS: u32 = nf::NFT_TABLE_F_OWNER | nf::NFT_TABLE_F_PERSIST;
 
+/// Whether a table is created in place of an existing one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Creation {
+    New,
+    /// The old table is removed in the same atomic step.
+    Replacement,
+}
+
 /// The properties of a table that already exists.
 struct ExistingTable {
     has_current_layout: bool,
@@ -71,8 +79,7 @@ impl PacketFilter {
     pub fn attach(table_id: TableId, clock: Clock) -> Result<PacketFilter, KernelLeaseError> {
         let mut filter = PacketFilter::new(table_id, clock)?;
         match filter.query_table()? {
-            // There is no table to replace.
-            None => filter.create_table(false)?,
+            None => filter.create_table(Creation::New)?,
             Some(found) if found.has_current_layout => {
                 filter.take_over(found.flags)?;
                 // The rules can be those of another version, or of a copy that was saved on another node.
@@ -81,7 +88,7 @@ impl PacketFilter {
             Some(_) => {
                 // The table has another layout. Replace it with an armed one.
                 filter.armed = true;
-                filter.create_table(true)?;
+                filter.create_table(Creation::Replacement)?;
             }
         }
         Ok(filter)
@@ -106,7 +113,7 @@ impl PacketFilter {
     ) -> Result<PacketFilter, KernelLeaseError> {
         let mut filter = PacketFilter::new(table_id, clock)?;
         filter.table_flags = 0;
-        filter.create_table(false)?;
+        filter.create_table(Creation::New)?;
         Ok(filter)
     }
 
@@ -240,8 +247,11 @@ impl PacketFilter {
     /// armed and closed. Fails like [`PacketFilter::attach`].
     pub fn recreate(&mut self) -> Result<(), KernelLeaseError> {
         self.active_timer = None;
-        let exists = self.query_table()?.is_some();
-        self.create_table(exists)
+        let creation = match self.query_table()? {
+            Some(_) => Creation::Replacement,
+            None => Creation::New,
+        };
+        self.create_table(creation)
     }
 
     /// Removes the table.
@@ -260,14 +270,13 @@ impl PacketFilter {
         }
     }
 
-    /// Creates the table, after removing the old one if `replace_existing` is set. The new table is armed if
-    /// `self.armed` is. Falls back to an unprotected table on older kernels.
-    fn create_table(&mut self, replace_existing: bool) -> Result<(), KernelLeaseError> {
+    /// Creates the table, which is armed if `self.armed` is. Falls back to an unprotected table on older kernels.
+    fn create_table(&mut self, creation: Creation) -> Result<(), KernelLeaseError> {
         let armed = self.armed;
         loop {
             let flags = self.table_flags;
             let result = self.batch(|table_id, messages| {
-                if replace_existing {
+                if creation == Creation::Replacement {
                     table_id.remove(messages);
                 }
                 table_id.create(messages, flags);

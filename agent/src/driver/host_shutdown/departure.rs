@@ -15,7 +15,8 @@ use agent_core::view::REPORT_MAX_AGE;
 use agent_core::view::{ClusterView, NodeReport, Server};
 use std::collections::BTreeSet;
 
-/// For how many seconds after its start an agent is expected to be rejoining. Later, waiting for it is unlikely to help.
+/// For how many seconds after its start an agent is expected to be rejoining. Later, waiting for it is unlikely to
+/// help.
 const REJOIN_PERIOD_S: u64 = 60;
 
 /// The reason to delay a shutdown. Each name is that of a node.
@@ -99,19 +100,39 @@ fn rejoining(state: &ClusterState, report: &NodeReport) -> Option<Obstacle> {
     if state.voters.votes(node) && !receives_renewals {
         return Some(Obstacle::NoRenewals(name));
     }
-    let is_streaming = match report.pg.as_ref().map(|pg| &pg.server) {
-        Some(Server::Standby(standby)) => standby.receiver.as_ref().is_some_and(|it| it.streaming),
-        Some(Server::Down | Server::Starting { .. }) => false,
-        // The agent has not observed its server yet.
-        None if state.data_members().any(|(member, _)| member == node) => false,
-        // A witness has no server, and a copy of the data or a repair can take any time.
-        _ => return None,
+    let is_streaming = match streaming_status(state, report) {
+        Streaming::Active => true,
+        Streaming::Expected => false,
+        Streaming::NotExpected => return None,
     };
-    // There are several rules while the set of synchronous standbys is being changed.
-    let is_in_set = !state.has_multiple_sync_rules()
-        && state.sync_rule().is_some_and(|rule| rule.members.contains(&node));
-    let is_synchronous = is_streaming && is_in_set;
+    let is_synchronous = is_streaming && is_in_synchronous_set(state, node);
     (joins_synchronous_set(state, node) && !is_synchronous).then_some(Obstacle::NotSynchronous(name))
+}
+
+/// Whether a node's server streams WAL, or is likely to soon.
+enum Streaming {
+    Active,
+    Expected,
+    /// A witness has no server, and a copy of the data or a repair can take any time.
+    NotExpected,
+}
+
+fn streaming_status(state: &ClusterState, report: &NodeReport) -> Streaming {
+    match report.pg.as_ref().map(|pg| &pg.server) {
+        Some(Server::Standby(standby)) if standby.receiver.as_ref().is_some_and(|it| it.streaming) => {
+            Streaming::Active
+        }
+        Some(Server::Standby(_) | Server::Down | Server::Starting { .. }) => Streaming::Expected,
+        // The agent has not observed its server yet.
+        None if state.data_members().any(|(member, _)| member == report.node) => Streaming::Expected,
+        _ => Streaming::NotExpected,
+    }
+}
+
+/// Returns whether `node` is in the set of synchronous standbys. There are several rules while that set is being
+/// changed.
+fn is_in_synchronous_set(state: &ClusterState, node: NodeId) -> bool {
+    !state.has_multiple_sync_rules() && state.sync_rule().is_some_and(|rule| rule.members.contains(&node))
 }
 
 /// Returns whether `node` is certain to join the synchronous set once it has caught up.

@@ -195,31 +195,53 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
         return Release::default();
     };
     let observation = server.instance.observer().observe_with_long_timeout().await;
-    // Data that has diverged from the cluster's history reports no position.
-    let release_at = |position: Option<Position>| Release {
-        data: observation.data,
-        ..Release::at(position.filter(|_| observation.diverged.is_none()))
-    };
-    let data_is_unusable = {
-        let driver_state = node.lock_state();
-        driver_state.memory.rewind_incomplete || driver_state.work.has_job()
-    };
-    if data_is_unusable || !matches!(observation.server, Server::Standby(_)) {
+    if is_data_being_replaced(node) || !matches!(observation.server, Server::Standby(_)) {
         return Release::default();
     }
+    // Data that has diverged from the cluster's history is disconnected too, but reports no position.
+    let is_diverged = observation.diverged.is_some();
+    let release_at = |position: Option<Position>| Release {
+        data: observation.data,
+        ..Release::at(if is_diverged { None } else { position })
+    };
     // Only tests turn this safety rule off, to show that they detect its absence.
     if Rule::PledgedStandbyDisconnects.is_off() {
         return release_at(observation.position());
     }
-    let mut position = disconnect(node, server, &mut applied).await;
-    // A catch-up connects the standby to another node, so it must be disconnected again afterward.
-    if let Some(start) = position.filter(|_| observation.diverged.is_none())
-        && Box::pin(catch_up::stream(node, server, &mut applied, epoch, start)).await
-    {
-        position = disconnect(node, server, &mut applied).await;
-        catch_up::outlast_observation(node, epoch).await;
+    let Some(position) = disconnect(node, server, &mut applied).await else {
+        return Release::default();
+    };
+    if is_diverged {
+        return release_at(None);
     }
-    position.map_or_else(Release::default, |position| release_at(Some(position)))
+    match catch_up_if_requested(node, server, &mut applied, epoch, position).await {
+        Some(position) => release_at(Some(position)),
+        None => Release::default(),
+    }
+}
+
+/// Returns whether a rewind is incomplete, or a long operation such as a copy is working on the data directory.
+fn is_data_being_replaced(node: &Node) -> bool {
+    let driver_state = node.lock_state();
+    driver_state.memory.rewind_incomplete || driver_state.work.has_job()
+}
+
+/// Lets a disconnected standby, whose WAL ends at `start`, catch up if the coordinator has asked for that. Returns its
+/// end of WAL afterward, or `None` if it could not be disconnected again.
+async fn catch_up_if_requested(
+    node: &Arc<Node>,
+    server: &ManagedServer,
+    applied: &mut AppliedConf,
+    epoch: Epoch,
+    start: Position,
+) -> Option<Position> {
+    let was_connected = Box::pin(catch_up::stream(node, server, applied, epoch, start)).await;
+    if !was_connected {
+        return Some(start);
+    }
+    let position = disconnect(node, server, applied).await;
+    catch_up::outlast_observation(node, epoch).await;
+    position
 }
 
 /// Returns the end of WAL from the fence receipt, if this node was the primary before `epoch`, was shut down cleanly,

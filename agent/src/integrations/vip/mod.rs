@@ -43,7 +43,6 @@ impl VirtualIp {
         mut stop: watch::Receiver<bool>,
     ) {
         let mut assignment = Assignment::default();
-        let failure = |error: io::Error| format!("could not update the virtual IP {}: {error}", self.0);
         loop {
             tokio::select! {
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
@@ -51,27 +50,42 @@ impl VirtualIp {
                 // expires.
                 _ = stop.wait_for(|stop| *stop) => return,
             }
-            let wanted = accepts_clients();
-            if !assignment.is_due(wanted) {
-                continue;
-            }
-            let addresses = self.clone();
-            let is_new = assignment.since.is_none();
-            let announcements = assignment.announcements;
-            let result = tokio::task::spawn_blocking(move || addresses.apply(wanted, announcements));
-            let result = result.await.map_err(io::Error::other).and_then(|result| result);
-            match &result {
-                Ok(()) if wanted && is_new => {
-                    tracing::info!(addresses = %self.0, "virtual IP assigned to this node")
+            let result = if accepts_clients() {
+                if !assignment.is_renewal_due() {
+                    continue;
                 }
-                Ok(()) if !wanted => {
-                    tracing::info!(addresses = %self.0, "virtual IP removed from this node")
+                self.renew(&mut assignment).await
+            } else {
+                if !assignment.is_removal_due() {
+                    continue;
                 }
-                Ok(()) | Err(_) => {}
-            }
-            assignment.record_attempt(wanted, result.is_ok());
+                self.release(&mut assignment).await
+            };
+            let failure = |error: io::Error| format!("could not update the virtual IP {}: {error}", self.0);
             report(result.err().map(failure));
         }
+    }
+
+    /// Adds or renews the addresses, and records the attempt.
+    async fn renew(&self, assignment: &mut Assignment) -> io::Result<()> {
+        let (addresses, announcements) = (self.clone(), assignment.announcements);
+        let result = run_blocking(move || addresses.add(announcements)).await;
+        if result.is_ok() && assignment.since.is_none() {
+            tracing::info!(addresses = %self.0, "virtual IP assigned to this node");
+        }
+        assignment.record_renewal();
+        result
+    }
+
+    /// Removes the addresses, and records the attempt.
+    async fn release(&self, assignment: &mut Assignment) -> io::Result<()> {
+        let addresses = self.clone();
+        let result = run_blocking(move || addresses.remove()).await;
+        if result.is_ok() {
+            tracing::info!(addresses = %self.0, "virtual IP removed from this node");
+        }
+        assignment.record_removal(&result);
+        result
     }
 
     /// Checks that this node could take the addresses, without changing anything.
@@ -95,11 +109,8 @@ impl VirtualIp {
         }
     }
 
-    /// Adds or removes the addresses. `announcements` is the number of announcements so far.
-    fn apply(&self, wanted: bool, announcements: usize) -> io::Result<()> {
-        if !wanted {
-            return self.remove();
-        }
+    /// Adds the addresses, or renews their lifetime. `announcements` is the number of announcements so far.
+    fn add(&self, announcements: usize) -> io::Result<()> {
         let if_index = interface_index(&self.0.interface)?;
         // Without `promote_secondaries`, removing the first IPv4 address of a subnet also removes the others.
         let setting = format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", self.0.interface);
@@ -148,15 +159,16 @@ struct Assignment {
 }
 
 impl Assignment {
-    /// Returns whether the address must be added, renewed, announced or removed now. `wanted` says whether this node
-    /// should have it.
-    fn is_due(&self, wanted: bool) -> bool {
-        if !wanted {
-            let is_retry_due = self
-                .removal_failed
-                .is_some_and(|at| at.elapsed() >= RENEW_INTERVAL);
-            return self.since.is_some() || is_retry_due;
-        }
+    /// On a node that must not have the address, returns whether to remove it now.
+    fn is_removal_due(&self) -> bool {
+        let is_retry_due = self
+            .removal_failed
+            .is_some_and(|at| at.elapsed() >= RENEW_INTERVAL);
+        self.since.is_some() || is_retry_due
+    }
+
+    /// On a node that must have the address, returns whether to add, renew or announce it now.
+    fn is_renewal_due(&self) -> bool {
         match (self.since, self.last) {
             (Some(since), Some(last)) => self.is_announcement_due(since) || last.elapsed() >= RENEW_INTERVAL,
             // The address has not been added yet.
@@ -171,16 +183,15 @@ impl Assignment {
             .is_some_and(|after| since.elapsed() >= *after)
     }
 
-    /// Records an attempt to add the address (`wanted`) or to remove it. A failure to add it is retried with the next
-    /// renewal.
-    fn record_attempt(&mut self, wanted: bool, succeeded: bool) {
-        if !wanted {
-            *self = Assignment {
-                removal_failed: (!succeeded).then(Instant::now),
-                ..Assignment::default()
-            };
-            return;
-        }
+    fn record_removal(&mut self, result: &io::Result<()>) {
+        *self = Assignment {
+            removal_failed: result.is_err().then(Instant::now),
+            ..Assignment::default()
+        };
+    }
+
+    /// Records an attempt to add the address. A failure is retried with the next renewal.
+    fn record_renewal(&mut self) {
         let now = Instant::now();
         let since = *self.since.get_or_insert(now);
         self.last = Some(now);
@@ -188,6 +199,12 @@ impl Assignment {
             self.announcements += 1;
         }
     }
+}
+
+async fn run_blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(io::Error::other)?
 }
 
 /// Returns the kernel's index of a network interface.
@@ -219,13 +236,13 @@ mod tests {
     #[test]
     fn a_failed_removal_is_retried_until_it_succeeds() {
         let mut assignment = Assignment::default();
-        assignment.record_attempt(true, true);
-        assignment.record_attempt(false, false);
+        assignment.record_renewal();
+        assignment.record_removal(&Err(io::Error::other("failed")));
         assert!(assignment.removal_failed.is_some());
         assignment.removal_failed = Instant::now().checked_sub(RENEW_INTERVAL);
-        assert!(assignment.is_due(false));
-        assignment.record_attempt(false, true);
-        assert!(assignment.removal_failed.is_none() && !assignment.is_due(false));
+        assert!(assignment.is_removal_due());
+        assignment.record_removal(&Ok(()));
+        assert!(assignment.removal_failed.is_none() && !assignment.is_removal_due());
     }
 
     #[test]
