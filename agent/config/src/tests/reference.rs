@@ -81,8 +81,8 @@ fn wrap(text: &str, indent: &str) -> String {
 
 /// Returns a key's default value, or a description of it, and its documentation.
 fn default_and_doc(name: &str) -> (String, &'static str) {
-    if let Some((.., default, doc)) = KEYS.iter().find(|key| key.0 == name) {
-        return ((*default).to_owned(), doc);
+    if let Some(key) = KEYS.iter().find(|key| key.name == name) {
+        return (key.default.to_owned(), key.doc);
     }
     let setting = SETTING_KEYS
         .iter()
