@@ -3,8 +3,8 @@
 //! A *drill* is a scheduled test restore. `page.gauge` adds one value, and `page.labeled` one value per set of labels.
 //! Job times are Unix times in milliseconds.
 
-use super::checks::RequestContext;
 use super::prometheus::{MetricsPage, count, from_bool, seconds};
+use super::request_context::RequestContext;
 use agent_core::cluster::{DrilledBackup, JobKind, JobOutcome, JobRecord};
 use agent_core::view::ArchiveReport;
 use std::time::Duration;

@@ -4,8 +4,8 @@
 //! test in advance whether a node could become the primary. `page.gauge` adds one value, and `page.labeled` one value
 //! per set of labels.
 
-use super::checks::RequestContext;
 use super::prometheus::{MetricsPage, count, from_bool};
+use super::request_context::RequestContext;
 use super::{Outcome, Problem, Verdict, assess};
 use crate::SlotStatus;
 use agent_core::cluster::{Cause, ClusterState, EventKind};

@@ -5,7 +5,7 @@
 //! its term, `gate_open` is whether it accepts writes, `trouble` is the last error, and `found` is the detail of a
 //! failed check.
 
-use super::checks::RequestContext;
+use super::request_context::RequestContext;
 use super::{Answer, Evidence, HealthSnapshot, Loss, Outcome, RequestTime, patroni_bodies};
 use agent_core::cluster::{ClusterState, Member, MemberKind};
 use agent_core::ids::NodeId;

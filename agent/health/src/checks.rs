@@ -3,21 +3,21 @@
 //! `first_failed_check` maps each endpoint to methods of `RequestContext`, most of which are named after the endpoint
 //! that they serve. They read a snapshot of the agent's state and perform no I/O. The checks for writers require the
 //! lease, the time-limited permission to be primary in the current epoch (one primary's numbered tenure).
-//! `state.holder` is the node that was granted that epoch. The checks for readers look at the standby's streaming state
-//! and lag, and tolerate short interruptions.
+//! `state.holder` is the node that was granted that epoch. The checks for readers are in `readers`.
 //!
 //! A failed check returns a `Reason`. Its ID is part of the public API and states the condition that should have held.
 //! Its text describes what was found instead.
 
-use super::last_known::Streaming;
-use super::{Endpoint, Evidence, HealthSnapshot, Query, RequestTime};
+mod readers;
+
+use super::request_context::RequestContext;
+use super::{Endpoint, HealthSnapshot, Query, RequestTime};
 use agent_core::catalog::{check, route};
-use agent_core::cluster::{MemberKind, Membership};
+use agent_core::cluster::Membership;
 use agent_core::reason::Reason;
 use agent_core::view::{Server, StandbyView};
-use pg_formats::Lsn;
 use std::time::Duration;
-use units::{HumanDuration, Size};
+use units::HumanDuration;
 
 /// The age beyond which a server probe or loop iteration is stale. If the lease duration is longer, it is used instead.
 pub const PROBE_MAX_AGE: Duration = Duration::from_secs(3);
@@ -25,9 +25,6 @@ pub const PROBE_MAX_AGE: Duration = Duration::from_secs(3);
 /// `/primary` returns 503 during the last tenth of the lease, so that a client that got a 200 has time to reach the
 /// server.
 pub const LEASE_MARGIN_DIVISOR: u32 = 10;
-
-/// How long a standby stays eligible for readers after it last streamed, during a change of primary or slow probes.
-const READER_GRACE: Duration = Duration::from_secs(30);
 
 type Check = Result<(), Reason>;
 
@@ -72,70 +69,7 @@ pub(super) fn first_failed_check(
     result.err()
 }
 
-/// A snapshot and the time of the request. The methods evaluate the individual checks.
-pub(super) struct RequestContext<'a> {
-    pub(super) snapshot: &'a HealthSnapshot,
-    pub(super) now: RequestTime,
-}
-
 impl<'a> RequestContext<'a> {
-    /// Returns the age beyond which a probe or a loop iteration is stale.
-    pub(super) fn max_age(&self) -> Duration {
-        PROBE_MAX_AGE.max(self.snapshot.state.settings.timing.lease())
-    }
-
-    /// Returns the inputs of the cluster's assessment.
-    pub(super) fn evidence(&self) -> Evidence<'a> {
-        let snapshot = self.snapshot;
-        Evidence::new(&snapshot.state, snapshot.node, |node| {
-            let (at, report) = snapshot.view.reports.get(&node)?;
-            Some((self.now.mono.since(*at), &**report))
-        })
-    }
-
-    /// Returns the time since the server was last probed.
-    pub(super) fn probe_age(&self) -> Option<Duration> {
-        self.snapshot
-            .probe
-            .as_ref()
-            .map(|probe| self.now.mono.since(probe.at))
-    }
-
-    /// Returns the time since the latest iteration of the agent's main loop.
-    pub(super) fn loop_age(&self) -> Duration {
-        self.now.mono.since(self.snapshot.heartbeat)
-    }
-
-    /// Returns the remaining lease time (zero after expiration) if this node holds the lease of the latest epoch.
-    pub(super) fn lease_remaining(&self) -> Option<Duration> {
-        let state = &self.snapshot.state;
-        let lease = self.snapshot.lease?;
-        let is_held_here = lease.epoch == state.epoch && state.holder == Some(self.snapshot.node);
-        is_held_here.then(|| self.now.reading.until_any(lease.deadline))
-    }
-
-    /// Returns the server state from the latest probe, unless that probe is stale.
-    pub(super) fn fresh_server(&self) -> Result<&'a Server, Reason> {
-        let Some(probe) = &self.snapshot.probe else {
-            return Err(route::PROBE_IS_FRESH.failed(if self.is_witness() {
-                "a witness does not run PostgreSQL"
-            } else {
-                "the server has not been probed yet"
-            }));
-        };
-        let age = self.now.mono.since(probe.at);
-        if age > self.max_age() {
-            return Err(route::PROBE_IS_FRESH
-                .failed(format!("the server was last probed {} ago", HumanDuration(age))));
-        }
-        Ok(&probe.pg.server)
-    }
-
-    pub(super) fn is_witness(&self) -> bool {
-        let member = self.snapshot.state.members.get(&self.snapshot.node);
-        member.is_some_and(|member| member.kind == MemberKind::Witness)
-    }
-
     /// Checks that this node is still a member. A removed node fails every check that routes clients. So does a standby
     /// whose newly started agent has not verified its membership yet.
     fn member(&self, endpoint: Endpoint) -> Check {
@@ -244,121 +178,11 @@ impl<'a> RequestContext<'a> {
             .is_some_and(|probe| !probe.pg.probes.postmaster.is_late())
     }
 
-    /// Returns the standby's last streaming state, if it may still serve readers although it has stopped streaming.
-    /// That lasts for `READER_GRACE`, and only while a change of primary can explain the interruption.
-    fn reader_grace(&self) -> Option<Streaming> {
-        // `last_known` keeps results of earlier probes: here the time, epoch and upstream end of WAL when this standby
-        // last streamed.
-        let last_streaming = self.snapshot.last_known.streaming?;
-        let stopped_for = self.now.mono.since(last_streaming.at);
-        // A standby that is cut off from the agents too cannot know that the primary has stopped.
-        let is_isolated = stopped_for > self.max_age() && !self.evidence().reaches_majority();
-        let is_own_fault = is_isolated || self.same_primary_serves(last_streaming);
-        (!is_own_fault && stopped_for <= READER_GRACE).then_some(last_streaming)
-    }
-
-    /// Returns whether the primary of the same epoch has reported that it serves clients, more than `max_age` after
-    /// this standby stopped streaming.
-    fn same_primary_serves(&self, last_streaming: Streaming) -> bool {
-        let holder = self.snapshot.state.holder;
-        let Some((reported_at, report)) = holder.and_then(|holder| self.snapshot.view.reports.get(&holder))
-        else {
-            return false;
-        };
-        let is_later = reported_at.since(last_streaming.at) > self.max_age();
-        // `report.holder` is the state of the lease, as the primary reported it.
-        let serves_same_epoch = report
-            .holder
-            .is_some_and(|lease| lease.epoch == last_streaming.epoch && lease.client_gate_open);
-        let runs_as_primary = self.reported_primary_lsn().is_some();
-        is_later && serves_same_epoch && runs_as_primary
-    }
-
-    /// Checks that the standby is streaming, or is still within `READER_GRACE`.
-    fn streams_for_readers(&self, standby: &StandbyView) -> Check {
-        match self.reader_grace() {
-            Some(_) => Ok(()),
-            None => is_streaming(standby),
-        }
-    }
-
     /// Returns the server's state if a recent probe shows that it is a standby.
     fn standby(&self) -> Result<&'a StandbyView, Reason> {
         match self.fresh_server()? {
             Server::Standby(standby) => Ok(standby),
             other => Err(route::SERVER_IS_STANDBY.failed(format!("the server is {}", describe_state(other)))),
-        }
-    }
-
-    /// Returns whether a standby that is slow to answer its probe still counts as a replica. Overload slows the probe
-    /// on all standbys together, and rejecting them would leave readers no node. The lag is unknown meanwhile, so a
-    /// request with a lag limit fails.
-    fn tolerates_slow_standby(&self, query: &Query) -> bool {
-        let last_known = self.snapshot.last_known;
-        // Find when the standby last streamed. If the request requires streaming and the standby is known to be
-        // disconnected, that counts only under the conditions of `reader_grace`.
-        let last_streaming = if query.streaming && last_known.disconnected {
-            self.reader_grace()
-        } else {
-            last_known.streaming
-        };
-        matches!(self.fresh_server(), Ok(Server::Unresponsive { .. }))
-            && self.postmaster_is_running()
-            && query.lag_bytes.is_none()
-            && last_streaming
-                .is_some_and(|last_streaming| self.now.mono.since(last_streaming.at) <= READER_GRACE)
-    }
-
-    /// Checks that the server is a standby that may serve readers, within the streaming and lag limits of `query`.
-    fn replica(&self, query: &Query) -> Check {
-        if self.tolerates_slow_standby(query) {
-            return self.accepts_readers();
-        }
-        let standby = self.standby()?;
-        self.accepts_readers()?;
-        if query.streaming {
-            self.streams_for_readers(standby)?;
-        }
-        self.lag_within_limit(standby, query.lag_bytes, query.by_received)
-    }
-
-    /// Checks that neither the cluster's state nor this node's tags keep readers away.
-    fn accepts_readers(&self) -> Check {
-        self.accepts_clients()?;
-        if self.snapshot.awaits_admission {
-            return Err(check::HISTORY_KNOWN.failed(
-                "the server has no open port, or is a former primary that does not follow the primary yet",
-            ));
-        }
-        if self.snapshot.state.restores.running.is_some() {
-            return Err(check::NO_RESTORE_IN_THE_WAY
-                .failed("an in-place restore is in progress: the data is for inspection only"));
-        }
-        if !self.snapshot.state.serves_reads(self.snapshot.node) {
-            return Err(route::TAKES_LOAD
-                .failed("tag \"noloadbalance\" or \"delay\" excludes this node from read load balancing"));
-        }
-        Ok(())
-    }
-
-    /// Checks that the server passes `replica`, is streaming right now, and is in the synchronous set.
-    fn sync(&self, query: &Query) -> Check {
-        self.replica(query)?;
-        is_streaming(self.standby()?)?;
-        if self.in_synchronous_set() {
-            Ok(())
-        } else {
-            Err(route::IN_SYNCHRONOUS_SET.failed("this node is not in the synchronous set"))
-        }
-    }
-
-    /// Checks that the server passes `replica` and is not in the synchronous set.
-    fn asynchronous(&self, query: &Query) -> Check {
-        self.replica(query)?;
-        if self.in_synchronous_set() {
-            Err(route::OUTSIDE_SYNCHRONOUS_SET.failed("this node is in the synchronous set"))
-        } else {
-            Ok(())
         }
     }
 
@@ -397,7 +221,7 @@ impl<'a> RequestContext<'a> {
         let max_lag_bytes = query
             .lag_bytes
             .unwrap_or(self.snapshot.state.settings.max_lag_bytes);
-        self.lag_within_limit(standby, Some(max_lag_bytes), query.by_received)
+        self.lag_within_limit(standby, Some(max_lag_bytes), query)
     }
 
     fn matches_tags(&self, query: &Query) -> Check {
@@ -415,77 +239,6 @@ impl<'a> RequestContext<'a> {
             }
         }
         Ok(())
-    }
-
-    /// Checks the standby's lag: that of its received WAL if `by_received` is set, and otherwise that of its replayed
-    /// WAL.
-    fn lag_within_limit(
-        &self,
-        standby: &StandbyView,
-        max_lag_bytes: Option<u64>,
-        by_received: bool,
-    ) -> Check {
-        let Some(max_lag_bytes) = max_lag_bytes else {
-            return Ok(());
-        };
-        let standby_lsn = if by_received {
-            standby.position.lsn
-        } else {
-            standby.replay
-        };
-        // During a change of primary, fall back to the end of WAL that was known when the standby last streamed.
-        let last_end = self.reader_grace().map(|last| last.upstream_end);
-        match self.primary_lsn(standby).or(last_end) {
-            None => Err(route::LAG_IS_WITHIN_BOUND
-                .failed("replication lag is unknown: the primary has not reported its WAL position")),
-            Some(end) if end.bytes_since(standby_lsn) > max_lag_bytes => Err(route::LAG_IS_WITHIN_BOUND
-                .failed(format!(
-                    "the standby is {} behind (limit: {})",
-                    Size(end.bytes_since(standby_lsn)),
-                    Size(max_lag_bytes)
-                ))),
-            Some(_) => Ok(()),
-        }
-    }
-
-    /// Returns the primary's highest known end of WAL, from the lease holder's report or from the local WAL receiver.
-    pub(super) fn primary_lsn(&self, standby: &StandbyView) -> Option<Lsn> {
-        let from_receiver = standby.receiver.as_ref().map(|receiver| receiver.latest_end);
-        self.reported_primary_lsn().max(from_receiver)
-    }
-
-    /// Returns whether the lease holder's report is too old to compute a lag from.
-    pub(super) fn primary_is_silent(&self) -> bool {
-        let holder = self.snapshot.state.holder;
-        holder.is_some_and(|it| self.evidence().is_silent(it))
-    }
-
-    /// Returns the end of WAL from the lease holder's latest report, if its server is a primary.
-    pub(super) fn reported_primary_lsn(&self) -> Option<Lsn> {
-        let (_, report) = self.snapshot.view.reports.get(&self.snapshot.state.holder?)?;
-        match &report.pg.as_ref()?.server {
-            Server::Primary(primary) => Some(primary.position.lsn),
-            _ => None,
-        }
-    }
-
-    /// Returns whether commits of the latest epoch may wait for this node.
-    pub(super) fn in_synchronous_set(&self) -> bool {
-        let rule = self.snapshot.state.sync_rule();
-        // Each commit waits for `k` of the standbys in `members`.
-        rule.is_some_and(|rule| rule.k > 0 && rule.members.contains(&self.snapshot.node))
-    }
-}
-
-fn is_streaming(standby: &StandbyView) -> Check {
-    if standby
-        .receiver
-        .as_ref()
-        .is_some_and(|receiver| receiver.streaming)
-    {
-        Ok(())
-    } else {
-        Err(route::STREAMS.failed("the standby is not streaming from its upstream"))
     }
 }
 

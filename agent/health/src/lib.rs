@@ -20,6 +20,7 @@ mod patroni_bodies;
 mod patroni_metrics;
 mod prometheus;
 mod query;
+mod request_context;
 
 #[cfg(test)]
 mod tests;

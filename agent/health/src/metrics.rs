@@ -8,8 +8,8 @@
 //! Metric names and label values are part of the public API, so some differ from the terms in the code, such as
 //! `given_up` for discarded. The help text of each metric states its meaning.
 
-use super::checks::RequestContext;
 use super::prometheus::{MetricsPage, count, from_bool, seconds};
+use super::request_context::RequestContext;
 use super::{HealthSnapshot, RequestTime, archive_metrics, assessment_metrics};
 use agent_core::catalog::node_problems;
 use agent_core::cluster::{Cause, ClusterState};

@@ -1,7 +1,7 @@
 //! `/metrics?compat=patroni`: series with Patroni's names, so that existing dashboards and alerts keep working.
 
-use super::checks::RequestContext;
 use super::prometheus::{MetricsPage, count, from_bool};
+use super::request_context::RequestContext;
 use super::{HealthSnapshot, RequestTime};
 use agent_core::view::{PrimaryView, Server, StandbyView};
 

@@ -72,7 +72,7 @@ fn describe_survival(evidence: &Evidence<'_>) -> String {
 /// Returns whether the cluster survives the loss of `lost` together with any `count` of `others`.
 fn survives_any(evidence: &Evidence<'_>, lost: &BTreeSet<NodeId>, others: &[NodeId], count: usize) -> bool {
     if count == 0 {
-        return survival::after_losing(evidence, lost).0 == Outcome::Survives;
+        return survival::after_losing(evidence, lost).outcome == Outcome::Survives;
     }
     others.iter().enumerate().all(|(index, node)| {
         let lost = lost | &BTreeSet::from([*node]);
