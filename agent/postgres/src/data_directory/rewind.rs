@@ -4,31 +4,22 @@
 //! interrupted `pg_rewind` leaves the data directory inconsistent, so a marker file exists while it runs. If the marker
 //! is left behind, the directory is set aside (renamed) and replaced.
 
+mod diverged_wal;
+mod prepare;
+
 use crate::configuration::conf::INCLUDE_FILE;
 use crate::configuration::conf_text::quote_setting;
-use crate::configuration::node_files::Handle;
-use crate::data_directory::control_file::ControlData;
-use crate::data_directory::data_dir::inaccessible_ancestor;
-use crate::data_directory::directories::{unused_path, utc_stamp};
+use crate::data_directory::durable_file;
 use crate::data_directory::fork_point::fork_point;
 use crate::processes::program::Program;
-use crate::server::lifecycle::{STANDBY_SIGNAL, records_shutdown};
-use crate::{
-    PgError, RewindReport, Rewinder, ServerConf, StopMode, data_directory::durable_file, wal::wal_files,
-};
+use crate::server::lifecycle::STANDBY_SIGNAL;
+use crate::{PgError, RewindReport, Rewinder};
 use agent_core::view::Upstream;
-use pg_formats::{ControlState, Lsn, Position, TimelineHistory, TimelineId};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use pg_formats::Position;
+use std::path::Path;
 
 /// Describes the operation in error messages.
 const ACTION: &str = "rewind the data directory";
-const SQL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long crash recovery may write nothing. It can spend a long time reading pages into shared buffers.
-const RECOVERY_STALL_TIMEOUT: Duration = Duration::from_secs(3600);
-/// How long the shutdown after crash recovery, and then the exit of its processes, may make no progress.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A marker in the agent's state directory: a rewind may have begun to change files.
 const MARKER_FILE: &str = "rewind.unfinished";
 /// The message that `pg_rewind` prints just before it changes the first file.
@@ -56,24 +47,6 @@ impl Rewinder<'_> {
     #[must_use]
     pub fn half_rewound(self) -> bool {
         interrupted_rewind(&self.config.state_dir).is_some()
-    }
-
-    /// Brings the data directory into the cleanly stopped state that `pg_rewind` needs.
-    async fn ensure_cleanly_stopped(self) -> Result<(), PgError> {
-        if let Some(why) = interrupted_rewind(&self.config.state_dir) {
-            return Err(PgError::Unusable {
-                path: self.config.data_dir.clone(),
-                why,
-            });
-        }
-        if !records_shutdown(&self.instance.data_directory().existing_control()?) {
-            self.recover_and_stop().await?;
-        }
-        if self.instance.process().pid().is_none() {
-            // The logging collector may outlive a server that has just stopped.
-            self.instance.lifecycle().wait_exit(SQL_TIMEOUT).await?;
-        }
-        Ok(())
     }
 
     async fn rewind_if_diverged(self, from: &Upstream) -> Result<RewindReport, PgError> {
@@ -132,25 +105,6 @@ impl Rewinder<'_> {
             fork,
             diverged_wal: None,
         })
-    }
-
-    /// Writes a checkpoint if the server has none on its newest timeline. Before PostgreSQL 16, `pg_rewind` takes the
-    /// timeline from the last checkpoint, and would fail or find nothing to do.
-    ///
-    /// Single-user mode accepts no connections and archives nothing. If the rewind then fails on a node that was not granted
-    /// this timeline, the control file shows the write, and the data is marked as diverged.
-    async fn checkpoint_on_own_timeline(self, control: &ControlData) -> Result<(), PgError> {
-        let data_dir = &self.config.data_dir;
-        if self.instance.major() >= 16 || control.file.timeline == control.file.newest_timeline() {
-            return Ok(());
-        }
-        // `pg_rewind` needs the WAL from the last checkpoint before the fork on.
-        let program = Program::single_user(data_dir);
-        let program = program.arg("-c").arg("wal_keep_size=1TB").arg("template1");
-        durable_file::remove(&data_dir.join(STANDBY_SIGNAL))?;
-        let result = self.instance.programs().run(program, |_| false).await;
-        durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600)?;
-        result.map(drop)
     }
 
     /// Runs `pg_rewind` while the marker file exists. The node's own configuration files and certificates (its "node
@@ -246,123 +200,6 @@ impl Rewinder<'_> {
         durable_file::replace(&path, &text, 0o600)?;
         Ok(true)
     }
-
-    /// Starts the server as a standby without an upstream, lets it replay all its WAL, and shuts it down cleanly.
-    async fn recover_and_stop(self) -> Result<(), PgError> {
-        let standalone = ServerConf::standalone();
-        let conf = self
-            .instance
-            .conf_state()
-            .last_conf()
-            .map_or(standalone, |conf| ServerConf {
-                upstream: None,
-                slot: None,
-                recovery: None,
-                ..conf
-            });
-        let conf = ServerConf {
-            refuse_clients: true,
-            socket_only: true,
-            ..conf
-        };
-        self.instance.lifecycle().start(&conf).await?;
-        // `standby_wal_end` succeeds only once the server has read all its WAL. Give up if the server exits first.
-        let recovery = async {
-            while self.instance.observer().standby_wal_end().await.is_err() {
-                if self.instance.process().pid().is_none() {
-                    let (log_excerpt, log) = self.instance.server_logs().log_tail();
-                    return Err(PgError::StartFailed {
-                        output: log_excerpt,
-                        log,
-                    });
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            Ok(())
-        };
-        // `while_writing` awaits `recovery`, but fails once the server has made no progress for the given time.
-        let recovered = self
-            .instance
-            .lifecycle()
-            .while_writing(
-                "complete crash recovery",
-                RECOVERY_STALL_TIMEOUT,
-                Box::pin(recovery),
-            )
-            .await;
-        // A server that has exited needs no stop. Otherwise stop it even if recovery stalled.
-        if matches!(recovered, Err(PgError::StartFailed { .. })) {
-            return recovered;
-        }
-        self.instance
-            .lifecycle()
-            .stop(StopMode::Fast, STOP_TIMEOUT)
-            .await?;
-        self.instance.lifecycle().wait_exit(STOP_TIMEOUT).await?;
-        recovered
-    }
-
-    /// Returns the end of this stopped server's WAL.
-    fn end_of_wal(self, control: &ControlData) -> Result<Lsn, PgError> {
-        // A cleanly stopped primary ends with its shutdown checkpoint. For a standby, the control file has the
-        // position.
-        if control.file.state == ControlState::ShutDown {
-            return Ok(wal_files::end_of_checkpoint(&self.config.data_dir, control)?.lsn);
-        }
-        Ok(control.file.min_recovery.max(control.file.checkpoint))
-    }
-
-    /// Copies the segments with WAL after the fork, and the history files. Returns the directory of the copies.
-    fn save_diverged_wal(
-        self,
-        local_history: &TimelineHistory,
-        fork: Position,
-        wal_end: Lsn,
-        segment_size: u64,
-    ) -> Result<PathBuf, PgError> {
-        let root = self.config.sibling_path(".diverged");
-        durable_file::ensure_dir(&root, 0o700)?;
-        if let Some(why) = inaccessible_ancestor(&root, self.instance.account()) {
-            return Err(PgError::Unusable { path: root, why });
-        }
-        let target_dir = unused_path(&root.join(utc_stamp(agent_ports::wall_time::now())));
-        durable_file::ensure_dir(&target_dir, 0o700)?;
-        let wal_dir = wal_files::pg_wal_dir(&self.config.data_dir);
-        // Copy from the start of the segment that contains the fork, and only on this server's own timelines.
-        let fork_segment_start = fork.lsn.0 - fork.lsn.0 % segment_size;
-        // `end_of` returns `None` for a timeline that is not in the history.
-        let is_own_timeline_since_fork =
-            |timeline: TimelineId| timeline >= fork.timeline && local_history.end_of(timeline).is_some();
-        for entry in std::fs::read_dir(&wal_dir)
-            .map_err(PgError::file("list", &wal_dir))?
-            .flatten()
-        {
-            let name = entry.file_name();
-            let segment = name
-                .to_str()
-                .and_then(|name| wal_files::parse_segment_name(name, segment_size));
-            let is_diverged_segment = segment.is_some_and(|(timeline, start)| {
-                is_own_timeline_since_fork(timeline) && start.0 >= fork_segment_start && start < wal_end
-            });
-            let is_history_file = name.to_str().is_some_and(|name| name.ends_with(".history"));
-            // `Handle::open` skips a file that has vanished or is a symbolic link.
-            if (is_diverged_segment || is_history_file)
-                && let Some(file) = Handle::open(&wal_dir, Path::new(&name))?
-            {
-                copy_durably(&file.path(), &target_dir.join(&name))?;
-            }
-        }
-        // Make the new directory entries durable.
-        durable_file::sync_parent(&target_dir.join("."))?;
-        durable_file::sync_parent(&target_dir)?;
-        Ok(target_dir)
-    }
-}
-
-fn copy_durably(from: &Path, to: &Path) -> Result<(), PgError> {
-    os_account::copy(from, to).map_err(PgError::file("copy to", to))?;
-    let sync = || os_account::open(to)?.sync_all();
-    sync().map_err(PgError::file("flush", to))
 }
 
 /// Returns why the data directory is unusable, if a rewind was interrupted after its first change.

@@ -19,6 +19,7 @@ pub(crate) mod postmaster;
 pub(crate) mod proc_table;
 pub(crate) mod program;
 pub(crate) mod program_progress;
+mod server_logs;
 pub(crate) mod write_progress;
 
 use crate::InstanceConfig;

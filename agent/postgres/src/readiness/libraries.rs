@@ -3,7 +3,8 @@
 //! A library is tested by running `postgres --version` with it in `LD_PRELOAD`. The dynamic loader then resolves its
 //! dependencies and symbols as it would in the server, but `_PG_init` does not run.
 
-use super::{NotRun, Settings, run_program, server_command};
+use super::Settings;
+use super::programs::{NotRun, run_program, server_command};
 use crate::Instance;
 use crate::processes::binaries::parse_version;
 use agent_core::readiness::{Problem, ServerProfile, Verdict};

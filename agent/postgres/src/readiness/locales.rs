@@ -4,7 +4,7 @@
 //! The C library caches locales for the life of a process, so each is tested in a new `postgres` process. That process
 //! reads no configuration file, and exits before it examines a data directory.
 
-use super::{run_program, server_command};
+use super::programs::{run_program, server_command};
 use crate::Instance;
 use agent_core::readiness::{Problem, Verdict};
 

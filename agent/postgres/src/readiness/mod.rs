@@ -15,6 +15,8 @@
 //! Results go into a `Readiness`. `record` adds the result of a check, and `record_start_requirement` also notes that
 //! the server would not start after a failure. Each `Cached::get` takes a key, a function that lists the files to watch
 //! (`Vec::new` for none), and the check.
+//!
+//! A *profile* lists the libraries and locales that the primary uses. A standby must be able to load them too.
 
 mod cache;
 mod catalogs;
@@ -22,9 +24,11 @@ mod directories;
 mod libraries;
 mod locales;
 mod primary_facts;
+mod programs;
 pub(crate) mod proposed;
 mod replay;
 mod running_server;
+mod settings;
 mod trial_start;
 
 pub use cache::Cached;
@@ -34,17 +38,15 @@ pub use replay::ReplayMonitor;
 
 use crate::Instance;
 use crate::configuration::node_files::referenced_paths;
-use crate::configuration::owned_settings::same_value;
-use crate::configuration::user_settings::OperatorSettings;
 use agent_core::readiness::{Check, ClientRules, Problem, Readiness, ServerProfile, Verdict};
 use agent_core::view::Server;
 use catalogs::CatalogScan;
 use libraries::{Library, Loader};
 use running_server::ServerFacts;
+use settings::Settings;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::path::PathBuf;
+use std::time::Duration;
 use tokio::runtime::Handle;
 use trial_start::Trial;
 
@@ -52,52 +54,6 @@ use trial_start::Trial;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// How often the settings of roles and databases are read. No file reflects their changes promptly.
 const ROLE_SETTINGS_INTERVAL: Duration = Duration::from_secs(4);
-const PROGRAM_TIMEOUT: Duration = Duration::from_secs(8);
-const PROGRAM_POLL: Duration = Duration::from_millis(5);
-
-/// The settings that the next start would use.
-#[derive(Debug, Clone, Default)]
-struct Settings {
-    /// The values by lowercase name.
-    values: BTreeMap<String, String>,
-    /// Those that are wanted, but are not in the files because the server has failed to start with them.
-    withheld: BTreeMap<String, String>,
-    /// Those whose value comes from a file of the operator.
-    from_operator: BTreeMap<String, String>,
-}
-
-impl Settings {
-    fn read(data_dir: &Path) -> Settings {
-        // Skip the file that blocks logins during a major upgrade, because the library that it names does not exist.
-        let mut lines = pg_conf_files::server_lines(data_dir);
-        lines.retain(|line| !line.file.ends_with(crate::LOGIN_BLOCK_FILE));
-        let last = BTreeMap::from_iter(lines.into_iter().map(|line| (line.name.clone(), line)));
-        let is_agents = |file: &Path| {
-            file.file_name()
-                .is_some_and(|name| name.to_string_lossy().starts_with("pgctl."))
-        };
-        let operators = last.values().filter(|line| !is_agents(&line.file));
-        Settings {
-            from_operator: operators
-                .map(|line| (line.name.clone(), line.value.clone()))
-                .collect(),
-            values: last.into_values().map(|line| (line.name, line.value)).collect(),
-            withheld: BTreeMap::new(),
-        }
-    }
-
-    /// Returns the value of `name`, unless it is unset or empty.
-    fn get(&self, name: &str) -> Option<&str> {
-        self.values
-            .get(name)
-            .map(String::as_str)
-            .filter(|value| !value.is_empty())
-    }
-
-    fn is_on(&self, name: &str) -> bool {
-        self.get(name).is_some_and(|value| same_value("on", value))
-    }
-}
 
 /// The results of one round of [`ServerChecks`].
 #[derive(Debug, Default)]
@@ -181,13 +137,7 @@ impl ServerChecks {
         let readiness = &mut findings.readiness;
         readiness.record_start_requirement(Check::Binaries, self.check_binaries());
         if matches!(server, Server::NoData | Server::Busy { .. }) {
-            // Every check after the first, that of the binaries, needs the data directory.
-            for check in &Self::CHECKS[1..] {
-                readiness.record(
-                    *check,
-                    Err(Problem::unknown("the data directory is not complete yet")),
-                );
-            }
+            Self::record_missing_data(readiness);
             return findings;
         }
         let settings = self.wanted_settings();
@@ -201,14 +151,8 @@ impl ServerChecks {
             false => Err(Problem::unknown("the server does not respond to queries")),
         };
         readiness.record_start_requirement(Check::Configuration, facts.clone().map(drop));
-        // A primary has no other profile to meet. It must keep the libraries and locales that its own catalog scan has
-        // found.
         let is_primary = matches!(server, Server::Primary(_));
-        let own_profile = is_primary.then(|| ServerProfile {
-            libraries: self.catalogs.libraries(),
-            locales: self.catalogs.locales(),
-            ..ServerProfile::default()
-        });
+        let own_profile = is_primary.then(|| self.own_profile());
         let required_profile = own_profile.as_ref().or(primary);
         self.check_requirements(&settings, required_profile, facts.is_ok(), readiness);
         if let Ok(facts) = facts {
@@ -221,6 +165,26 @@ impl ServerChecks {
         let collations = self.catalogs.check_collation_versions();
         findings.readiness.record(Check::Collations, collations);
         findings
+    }
+
+    /// Records an unknown result for the checks that need the data directory: all but that of the binaries.
+    fn record_missing_data(readiness: &mut Readiness) {
+        for check in Self::CHECKS.into_iter().filter(|check| *check != Check::Binaries) {
+            readiness.record(
+                check,
+                Err(Problem::unknown("the data directory is not complete yet")),
+            );
+        }
+    }
+
+    /// Returns what a primary must be able to load. It has no other profile to meet, but must keep the libraries and
+    /// locales that its own catalog scan has found.
+    fn own_profile(&self) -> ServerProfile {
+        ServerProfile {
+            libraries: self.catalogs.libraries(),
+            locales: self.catalogs.locales(),
+            ..ServerProfile::default()
+        }
     }
 
     /// Has PostgreSQL judge the settings and the TLS files, and checks the certificate and the available memory.
@@ -278,7 +242,7 @@ impl ServerChecks {
     /// Returns the settings in the files, overridden by the withheld ones.
     fn wanted_settings(&mut self) -> Settings {
         let mut settings = self.read_settings();
-        settings.withheld = self.withheld_settings();
+        settings.withheld = settings::withheld_settings(&self.instance);
         settings.values.extend(settings.withheld.clone());
         settings
     }
@@ -400,24 +364,6 @@ impl ServerChecks {
         let key = (needed, self.binaries.fingerprint());
         self.locales.get(key, Vec::new, check).copied()
     }
-
-    /// Returns the operator's settings that the files lack because the server has failed to start with them.
-    fn withheld_settings(&self) -> BTreeMap<String, String> {
-        let Some(conf) = self.instance.conf_state().last_conf() else {
-            return BTreeMap::new();
-        };
-        let (config, applied) = (
-            self.instance.config(),
-            self.instance.user_settings().operator_settings(&conf),
-        );
-        let wanted = OperatorSettings::merged(&conf.settings, &config.parameters, &config.hba).parameters;
-        let withheld = wanted
-            .into_iter()
-            .filter(|(name, value)| applied.parameters.get(name) != Some(value));
-        withheld
-            .map(|(name, value)| (name.to_ascii_lowercase(), value))
-            .collect()
-    }
 }
 
 /// Runs `work` on `runtime` and blocks until it is done. Sessions that it opens therefore never depend on the calling
@@ -431,49 +377,4 @@ pub fn wait_for<T: Send + 'static>(
 ) -> Result<T, Problem> {
     futures::executor::block_on(runtime.spawn(work))
         .map_err(|_| Problem::unknown("the agent is shutting down"))
-}
-
-/// Why a program has produced no result.
-#[derive(Debug, thiserror::Error)]
-enum NotRun {
-    #[error("could not start a PostgreSQL program: {0}")]
-    Spawn(std::io::Error),
-    #[error("could not wait for a PostgreSQL program: {0}")]
-    Wait(#[from] std::io::Error),
-    #[error("a PostgreSQL program did not finish in time")]
-    TimedOut,
-}
-
-impl From<NotRun> for Problem {
-    fn from(error: NotRun) -> Problem {
-        Problem::unknown(error.to_string())
-    }
-}
-
-/// Returns a command that runs a PostgreSQL program with the account and the environment of the server.
-fn server_command(instance: &Instance, program: &str) -> Command {
-    let account = instance.account();
-    let mut command = account.command(&instance.binaries().program(program), |_| {});
-    command.envs(account.environment.variables());
-    command
-}
-
-/// Runs a program with untranslated messages, and kills it if it takes too long.
-fn run_program(command: &mut Command) -> Result<Output, NotRun> {
-    command
-        .env("LC_ALL", "C")
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(NotRun::Spawn)?;
-    let begun = Instant::now();
-    while child.try_wait()?.is_none() {
-        if begun.elapsed() >= PROGRAM_TIMEOUT {
-            child.kill()?;
-            child.wait()?;
-            return Err(NotRun::TimedOut);
-        }
-        std::thread::sleep(PROGRAM_POLL);
-    }
-    Ok(child.wait_with_output()?)
 }

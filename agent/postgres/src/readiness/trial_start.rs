@@ -8,7 +8,8 @@
 //! Settings are *withheld* if the operator wants them, but the agent has left them out of the files because a start has
 //! failed with them. The trial includes them.
 
-use super::{Settings, run_program, server_command};
+use super::Settings;
+use super::programs::{run_program, server_command};
 use crate::configuration::conf_text::quote_setting;
 use crate::configuration::config_errors::parse_problems;
 use crate::data_directory::control_file;

@@ -5,22 +5,22 @@
 //! that task's findings.
 //!
 //! A server that is still starting accepts no queries, so its process titles and its configuration file are read
-//! instead. `StreamInspector` is a borrowed handle on the PostgreSQL instance, its configuration and its
-//! `StreamMonitor`.
+//! instead (see `starting_server`). `StreamInspector` is a borrowed handle on the PostgreSQL instance, its
+//! configuration and its `StreamMonitor`.
 
-use crate::configuration::conf::INCLUDE_FILE;
-use crate::configuration::conf_text::parse_settings;
-use crate::data_directory::control_file::ControlData;
-use crate::processes::proc_table::Process;
+mod standby_status;
+mod starting_server;
+
+pub(crate) use standby_status::StandbyStatus;
+
+use crate::StreamInspector;
 use crate::replication::upstream_probe::{DiagnosisRequest, Findings};
-use crate::sql::status_query::{StatusRow, parse_upstream};
-use crate::{StreamInspector, wal::wal_files};
 use agent_core::streaming_diagnosis::{
     ReplayProgress, StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState,
 };
 use agent_core::view::{Server, Upstream};
 use parking_lot::Mutex;
-use pg_formats::{Position, TimelineId};
+use pg_formats::Position;
 use std::time::{Duration, Instant};
 
 /// How long a server may take to connect or start before the cause is diagnosed.
@@ -29,8 +29,6 @@ const DIAGNOSE_AFTER: Duration = Duration::from_secs(2);
 /// briefly on each attempt.
 const STEADY_STREAMING: Duration = Duration::from_secs(3);
 const DIAGNOSE_INTERVAL: Duration = Duration::from_secs(5);
-/// How often the title of the startup process is read.
-const TITLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state that is kept between observations.
 #[derive(Default)]
@@ -81,18 +79,6 @@ impl ReplayedSegment {
 struct UpstreamConfig {
     upstream: Upstream,
     slot: Option<String>,
-}
-
-/// The parts of a status query that concern streaming.
-pub(crate) struct StandbyStatus {
-    upstream_config: Option<UpstreamConfig>,
-    /// Whether the WAL receiver's status is `streaming`.
-    streams: bool,
-    /// The wait event of the startup process.
-    replay_wait_event: Option<String>,
-    /// Descriptions of the parameters that are lower than on the primary.
-    too_low: Vec<String>,
-    server_version: u32,
 }
 
 impl MonitorState {
@@ -162,66 +148,6 @@ impl MonitorState {
             replays: replay.map(ReplayedSegment::progress),
         }
     }
-}
-
-impl StandbyStatus {
-    /// Returns `None` unless the server is a standby. `control` supplies the primary's parameter values.
-    pub(crate) fn from_row(row: &StatusRow, control: Option<&ControlData>) -> Option<StandbyStatus> {
-        let upstream = row.conninfo.as_deref().and_then(parse_upstream);
-        let slot = row.slot.clone().filter(|slot| !slot.is_empty());
-        let streams = |status: &str| status == "streaming";
-        let receiver = row
-            .receiver
-            .as_ref()
-            .and_then(|receiver| receiver.status.as_deref());
-        row.standby.then(|| StandbyStatus {
-            upstream_config: upstream.map(|upstream| UpstreamConfig { upstream, slot }),
-            streams: receiver.is_some_and(streams),
-            replay_wait_event: row.startup_waits.clone(),
-            too_low: limits_below_primary(row, control),
-            server_version: row.version,
-        })
-    }
-}
-
-/// Describes the parameters that are lower than on the primary. From PostgreSQL 14 on, a standby pauses replay when it
-/// encounters such a value; an older one exits.
-fn limits_below_primary(row: &StatusRow, control: Option<&ControlData>) -> Vec<String> {
-    // Compare only while replay is paused. `row.limits` has this standby's values, and the control file the primary's.
-    let (Some(true), Some(limits), Some(control)) = (row.paused, &row.limits, control) else {
-        return Vec::new();
-    };
-    let primary_limits = control.limits;
-    let pairs = [
-        (
-            "max_connections",
-            limits.max_connections,
-            primary_limits.max_connections,
-        ),
-        (
-            "max_worker_processes",
-            limits.max_worker_processes,
-            primary_limits.max_worker_processes,
-        ),
-        (
-            "max_wal_senders",
-            limits.max_wal_senders,
-            primary_limits.max_wal_senders,
-        ),
-        (
-            "max_prepared_transactions",
-            limits.max_prepared_transactions,
-            primary_limits.max_prepared_transactions,
-        ),
-        (
-            "max_locks_per_transaction",
-            limits.max_locks_per_transaction,
-            primary_limits.max_locks_per_transaction,
-        ),
-    ];
-    let low = pairs.into_iter().filter(|(_, local, primary)| local < primary);
-    low.map(|(name, local, primary)| format!("{name} is {local} here and {primary} on the primary"))
-        .collect()
 }
 
 impl StreamInspector<'_> {
@@ -318,79 +244,6 @@ impl StreamInspector<'_> {
             state.findings = Some((Instant::now(), findings));
         }
     }
-
-    /// Inspects a server that rejects connections. Its replay position comes from the title of its startup process, and
-    /// its upstream from its configuration file.
-    async fn inspect_startup_process(self, postmaster: i32) {
-        {
-            let mut state = self.monitor.state.lock();
-            if state.postmaster == postmaster
-                && state
-                    .titles_read_at
-                    .is_some_and(|at| at.elapsed() < TITLE_INTERVAL)
-            {
-                return;
-            }
-            state.titles_read_at = Some(Instant::now());
-        }
-        let instance = self.instance.clone();
-        let inspection = self.instance.observer().with_disk_timeout(move || {
-            let processes = instance.target().processes().ok()?;
-            let titles: Vec<String> = processes.iter().map(Process::title).collect();
-            let receiver_is_streaming = titles.iter().any(|title| title.contains("walreceiver streaming"));
-            Some((
-                instance.stream_inspector().configured_upstream()?,
-                receiver_is_streaming,
-                instance.stream_inspector().segment_being_replayed(&titles),
-            ))
-        });
-        let Some((upstream_config, receiver_is_streaming, segment)) = inspection.await.flatten() else {
-            return;
-        };
-        let mut state = self.monitor.state.lock();
-        state.reset_unless_same(postmaster, &upstream_config);
-        state.titles_read_at = Some(Instant::now());
-        state.receiver_is_streaming = receiver_is_streaming;
-        // Restart the clock only when replay moves to another segment, so that it shows how long replay has stalled.
-        if let Some(segment) = segment
-            && state.replays.is_none_or(|known| known.segment != segment)
-        {
-            state.replays = Some(ReplayedSegment {
-                segment,
-                since: Instant::now(),
-            });
-        }
-    }
-
-    fn configured_upstream(self) -> Option<UpstreamConfig> {
-        let text = os_account::read_to_string(self.config.data_dir.join(INCLUDE_FILE)).ok()?;
-        let settings = parse_settings(&text);
-        Some(UpstreamConfig {
-            upstream: parse_upstream(settings.get("primary_conninfo")?)?,
-            slot: settings
-                .get("primary_slot_name")
-                .filter(|slot| !slot.is_empty())
-                .cloned(),
-        })
-    }
-
-    /// Returns the WAL segment that the startup process is replaying, according to the process `titles`.
-    fn segment_being_replayed(self, titles: &[String]) -> Option<Position> {
-        let control = self.instance.data_directory().control_data().ok().flatten()?;
-        let title = titles.iter().find(|title| title.contains(" startup "))?;
-        replayed_segment(title, control.file.timeline, control.segment_size)
-    }
-}
-
-/// Returns the segment in the title of a startup process. `timeline` is that of the server's last checkpoint.
-fn replayed_segment(title: &str, timeline: TimelineId, segment_size: u64) -> Option<Position> {
-    let (timeline_in_title, lsn) =
-        wal_files::parse_segment_name(title.split_whitespace().last()?, segment_size)?;
-    Some(Position {
-        // A server that lacks a segment also tries each older timeline, and the last attempt stays in the title.
-        timeline: timeline_in_title.max(timeline),
-        lsn,
-    })
 }
 
 /// Describes what prevents streaming, if anything was found.
@@ -414,22 +267,4 @@ fn cause(findings: &Findings) -> Option<String> {
             _ => return None,
         },
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn retrying_older_timelines_does_not_lower_the_timeline() {
-        // Returns the timeline and LSN for a title, given the timeline of the last checkpoint and 16 MiB segments.
-        let segment_in = |title: &str, timeline| {
-            replayed_segment(title, TimelineId(timeline), 1 << 24).map(|at| (at.timeline.0, at.lsn.0))
-        };
-        let tried = "postgres: n2: startup waiting for 000000010000000000000002";
-        assert_eq!(segment_in(tried, 2), Some((2, 2 << 24)));
-        let reads = "postgres: n2: startup recovering 000000030000000000000004";
-        assert_eq!(segment_in(reads, 2), Some((3, 4 << 24)));
-        assert_eq!(segment_in("postgres: n2: startup ", 2), None);
-    }
 }

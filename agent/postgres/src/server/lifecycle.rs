@@ -111,8 +111,9 @@ impl Lifecycle<'_> {
             .run_blocking(|instance| instance.data_directory().forget_known_start())
             .await?;
         let pid = self.spawn_server(conf)?;
-        // `true` means that all earlier servers have stopped. The record lets a later agent find and kill this one.
-        if let Err(source) = self.record_identity(pid, true, STARTUP_TIMEOUT).await {
+        // The record lets a later agent find and kill this one.
+        let earlier = postmaster::EarlierServers::Stopped;
+        if let Err(source) = self.record_identity(pid, earlier, STARTUP_TIMEOUT).await {
             // The server serves no writes yet, and must not survive without a recorded identity.
             let killer = self.instance.killer();
             let _ = tokio::task::spawn_blocking(move || killer.kill(KILL_TIMEOUT)).await;

@@ -5,6 +5,7 @@
 //! implemented in the submodules. To *adopt* a server is to take over monitoring one that is already running.
 
 pub(crate) mod adopt;
+pub(crate) mod checkpoints;
 pub(crate) mod clients;
 pub(crate) mod disconnect_upstream;
 pub(crate) mod lifecycle;

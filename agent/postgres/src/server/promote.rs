@@ -6,26 +6,17 @@
 //! A *mark* is a comment in the new history file that identifies the promotion for which the timeline was reserved.
 //! PostgreSQL copies the parent's history file into the new one, so the mark is appended to the parent's file during
 //! the promotion, and removed from there afterward.
-//!
-//! The file also has the checkpoints and WAL flushes that surround a change of primary. The *control session* is the
-//! agent's persistent SQL connection.
 
 use super::promotion_record::PromotionRecord;
-use crate::configuration::reload::current_flush;
-use crate::sql::session::{NO_TIMEOUT, Session};
-use crate::sql::status_query::StatusRow;
-use crate::sql::wraparound;
-use crate::wal::timeline_marks;
-use crate::{
-    Checkpoints, PgError, Promotion, data_directory::durable_file, sql::status_query, wal::wal_files,
-};
+use crate::data_directory::durable_file;
+use crate::sql::status_query::{self, StatusRow};
+use crate::wal::{timeline_marks, wal_files};
+use crate::{PgError, Promotion};
 use agent_core::timeline_mark::TimelineMark;
-use futures::FutureExt;
 use nix::sys::signal::Signal;
-use pg_formats::{Lsn, Position, TimelineId};
+use pg_formats::{Position, TimelineId};
 use std::convert::Infallible;
-use std::time::{Duration, Instant};
-use tokio_postgres::error::SqlState;
+use std::time::Duration;
 
 /// The file that asks the postmaster for a promotion.
 pub(crate) const PROMOTE_SIGNAL: &str = "promote";
@@ -36,12 +27,6 @@ const SQL_TIMEOUT: Duration = Duration::from_secs(10);
 const SUMMARIZER_WAKE_INTERVAL: Duration = Duration::from_millis(50);
 /// The first version with a WAL summarizer.
 const SUMMARIZER_VERSION: u32 = 17;
-/// How long a checkpoint may make no progress.
-const CHECKPOINT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
-const CHECKPOINT_ACTION: &str = "perform a checkpoint";
-/// How long the checkpoint before a switchover waits for a login, before it uses the control session instead.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
-const CHECKPOINT_POLL: Duration = Duration::from_millis(20);
 
 impl Promotion<'_> {
     /// Promotes this standby to primary on timeline `reserved`, and returns its WAL position. If a promotion is in
@@ -217,88 +202,5 @@ fn promoted_position(status: &StatusRow, reserved: TimelineId) -> Result<Positio
             ACTION,
             "the server did not report its WAL position",
         )),
-    }
-}
-
-impl Checkpoints<'_> {
-    /// Performs a checkpoint, and waits for as long as it makes progress.
-    ///
-    /// # Errors
-    /// Fails if the server rejects the checkpoint, or if it stalls.
-    pub async fn checkpoint(self) -> Result<(), PgError> {
-        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        let work = self.checkpoint_in(Some(session));
-        self.instance
-            .lifecycle()
-            .while_writing(CHECKPOINT_ACTION, CHECKPOINT_STALL_TIMEOUT, work)
-            .await
-    }
-
-    /// Performs a checkpoint on a primary, even if it accepts no login. Returns how long it took, excluding the login.
-    ///
-    /// # Errors
-    /// Fails if no session works, or after `stall` without progress.
-    pub async fn timed_checkpoint(self, stall: Duration) -> Result<Duration, PgError> {
-        let session = self.instance.sessions().session(&[], LOGIN_TIMEOUT).await;
-        let (begun, work) = (Instant::now(), self.checkpoint_in(session.ok()));
-        self.instance
-            .lifecycle()
-            .while_writing(CHECKPOINT_ACTION, stall, work)
-            .await?;
-        Ok(begun.elapsed())
-    }
-
-    /// Performs a checkpoint in `session`, or else in the control session.
-    ///
-    /// The health probes need the control session, so it only requests the checkpoint, which continues after the
-    /// statement's timeout. The control file then shows when it is complete.
-    async fn checkpoint_in(self, session: Option<Session>) -> Result<(), PgError> {
-        if let Some(session) = session {
-            return session.execute(CHECKPOINT_ACTION, "CHECKPOINT", NO_TIMEOUT).await;
-        }
-        let requested_at = self.current_wal_flush().await?;
-        let request = "SET LOCAL statement_timeout = '100ms'; CHECKPOINT";
-        let queries = self.instance.control_queries();
-        match queries
-            .control_rows(CHECKPOINT_ACTION, request, SQL_TIMEOUT)
-            .await
-        {
-            Err(error) if error.has_sqlstate(&[SqlState::QUERY_CANCELED]) => {}
-            result => return result.map(drop),
-        }
-        loop {
-            let control = self
-                .instance
-                .run_blocking(|instance| instance.data_directory().existing_control());
-            if control.await?.file.redo >= requested_at {
-                return Ok(());
-            }
-            tokio::time::sleep(CHECKPOINT_POLL).await;
-        }
-    }
-
-    /// On a primary, writes and flushes a WAL record. Returns a position after that record and after every earlier
-    /// commit.
-    ///
-    /// # Errors
-    /// Fails on a standby, or if the server does not respond.
-    pub async fn current_wal_flush(self) -> Result<Lsn, PgError> {
-        let action = "flush the WAL";
-        self.instance
-            .control_queries()
-            .with_control(action, SQL_TIMEOUT, move |control| {
-                async move {
-                    let commit = "SELECT pg_logical_emit_message(true, 'pgctl', '')";
-                    match control.session.execute(action, commit, NO_TIMEOUT).await {
-                        Ok(()) => current_flush(&control.session, action).await,
-                        Err(error) if wraparound::prevents_commits(&error) => {
-                            wraparound::flush_record(&control.session, action).await
-                        }
-                        Err(error) => Err(error),
-                    }
-                }
-                .boxed()
-            })
-            .await
     }
 }

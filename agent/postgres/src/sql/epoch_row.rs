@@ -4,7 +4,7 @@
 //! Despite the name "epoch row", the number is stored in the sequence `pgctl.epoch`.
 
 use super::wraparound;
-use crate::configuration::reload::current_flush;
+use crate::server::checkpoints::current_flush;
 use crate::sql::control::{FALLBACK_AFTER, is_lock_timeout};
 use crate::sql::heartbeat::{self, NOW_MICROS_SQL};
 use crate::sql::session::{NO_TIMEOUT, Session};

@@ -1,48 +1,43 @@
-//! Produces an observation: a snapshot of the local PostgreSQL server and its data directory. The agent polls this, and
-//! bases its decisions on the result.
+//! Produces an *observation*: a snapshot of the local PostgreSQL server and its data directory. The agent polls this,
+//! and bases its decisions on the result.
 //!
-//! The status query and the reads of the data directory run concurrently, each with its own timeout. An ordinary
-//! observation therefore takes at most about a second, whatever the state of the server and its disk. Facts that are
-//! needed from one observation to the next are kept in the `ObservationCache`, which is the `Observer`'s `memory`.
+//! An observation has three steps:
+//!
+//! 1. `read_all` runs the status query and reads the data directory concurrently, each with its own timeout. An
+//!    ordinary observation therefore takes at most about a second, whatever the state of the server and its disk. If
+//!    only WAL positions have moved, the last complete readings, the *baseline*, can be reused instead.
+//! 2. `determine_state` derives the server's state from the readings.
+//! 3. `assemble` adds the facts that are kept between observations, in the `Observer`'s `memory`.
+//!
+//! A *job* is an operation on the files of a stopped server, such as `initdb` or a rewind.
 
+mod cache;
+mod directory;
 mod disk;
 mod phase;
 mod receiver;
 mod server_state;
+mod status;
 mod unchanged;
 
-use crate::configuration::pending_restart::PendingRestart;
-use crate::data_directory::control_file::StandbyLimits;
-use crate::data_directory::data_dir::{DataDirCondition, inspect};
-use crate::data_directory::data_id;
-use crate::data_directory::rewind;
-use crate::processes::binary_updates::{InstalledFiles, RunningCode, inspect_in_background};
+pub(crate) use cache::ObservationCache;
+
+use crate::Observer;
+use crate::data_directory::data_dir::DataDirCondition;
 use crate::processes::proc_table::Process;
-use crate::processes::write_progress::WriteProgress;
 use crate::replication::stream_monitor::StandbyStatus;
-use crate::sql::session::NO_TIMEOUT;
-use crate::sql::status_query::{STATUS_SQL, StatusRow};
-use crate::wal::timeline_marks;
-use crate::{Observer, PgError};
-use agent_core::ids::DataId;
-use agent_core::timeline_mark::TimelineMarks;
+use crate::sql::status_query::StatusRow;
+use agent_core::streaming_diagnosis::StreamingDiagnosis;
 use agent_core::view::{MissingSlots, PgObservation, Server, ServerPhase};
 use disk::DiskObservation;
-use futures::FutureExt;
-use parking_lot::Mutex;
 use pg_formats::lock_file::PostmasterStatus;
-use pg_formats::{Position, TimelineId};
 use phase::Unanswered;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use unchanged::Baseline;
 
 /// How long the server may take to respond.
 const SERVER_TIMEOUT: Duration = Duration::from_millis(600);
-/// How long a disk access may take.
-const DISK_TIMEOUT: Duration = Duration::from_millis(300);
 /// The timeout of each query with which a standby determines its WAL position during a failover. It reports that
 /// position with its *pledge* to stop following the old primary, so the answer is needed however busy the standby is.
 pub(crate) const PLEDGE_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -93,93 +88,7 @@ struct RoleDetails {
     lowered: Vec<String>,
 }
 
-/// State that is kept between observations. Where a field stores a process ID, its fact holds only for that postmaster.
-#[derive(Default)]
-pub(crate) struct ObservationCache {
-    /// The postmaster that has replayed all WAL that was on disk at its start.
-    caught_up: AtomicI32,
-    resets: crate::data_directory::wal_reset::ResetDetector,
-    receiver: Mutex<receiver::ReceiverSettings>,
-    /// The postmaster to which a session has been opened.
-    connected: AtomicI32,
-    /// The settings that wait for a restart.
-    pub(crate) pending: PendingRestart,
-    /// The binary and libraries on disk, which may differ from those of the running server.
-    pub(crate) installed: InstalledFiles,
-    /// The last observation of the disk, and its time. It is reported while the disk does not respond.
-    last_disk: Mutex<Option<(Instant, DiskObservation)>>,
-    /// The last complete observation, if the server responded promptly.
-    baseline: Mutex<Option<Baseline>>,
-    /// This node's WAL position at the time when it was granted the primary role.
-    pub(crate) granted: Mutex<Option<Position>>,
-    /// The postmaster and timeline of a requested promotion.
-    promoting: Mutex<Option<(i32, TimelineId)>>,
-    /// The operator's settings that have no effect, each with the reason.
-    ineffective_settings: Mutex<Vec<String>>,
-    /// The parameters whose lowered value takes effect only when the primary is restarted in place.
-    lowered: Mutex<Vec<String>>,
-    /// The standby limits in the control file when the configuration was last written. They are the parameters, such as
-    /// `max_connections`, that must not be lower on a standby than on its primary.
-    limits: Mutex<Option<StandbyLimits>>,
-    /// The error with which the server has rejected the agent's sessions since it started.
-    pub(crate) denied: Mutex<Option<String>>,
-    /// The server's log files and their sizes when it was started.
-    logs: Mutex<Vec<(PathBuf, u64)>>,
-    /// A postmaster, and the progress of its startup process and checkpointer.
-    progress: Mutex<Option<(i32, WriteProgress)>>,
-    /// Allows one disk access at a time, so that a hung disk does not exhaust the blocking threads.
-    disk: Arc<tokio::sync::Mutex<()>>,
-}
-
-impl ObservationCache {
-    pub(crate) fn is_promoting(&self, postmaster: i32, timeline: TimelineId) -> bool {
-        *self.promoting.lock() == Some((postmaster, timeline))
-    }
-
-    pub(crate) fn set_promoting(&self, postmaster: i32, timeline: TimelineId) {
-        *self.promoting.lock() = Some((postmaster, timeline));
-    }
-
-    pub(crate) fn record_log_sizes(&self, logs: Vec<(PathBuf, u64)>) {
-        *self.logs.lock() = logs;
-    }
-
-    pub(crate) fn log_sizes_at_start(&self) -> Vec<(PathBuf, u64)> {
-        self.logs.lock().clone()
-    }
-
-    pub(crate) fn set_limits(&self, limits: Option<StandbyLimits>) {
-        *self.limits.lock() = limits;
-    }
-
-    /// Stores the operator's `settings` that have no effect. `lowered` names the parameters that take effect when the
-    /// primary is restarted in place.
-    pub(crate) fn set_without_effect(&self, settings: Vec<String>, lowered: Vec<String>) {
-        *self.ineffective_settings.lock() = settings;
-        *self.lowered.lock() = lowered;
-    }
-
-    /// Makes the next observation query the settings that need a restart.
-    pub(crate) fn settings_changed(&self) {
-        self.pending.invalidate();
-    }
-}
-
 impl Observer<'_> {
-    /// Returns whether the primary has changed a standby limit, such as `max_connections`, since this standby's
-    /// configuration was written. The operator's value may now apply, or need a restart.
-    #[must_use]
-    pub fn limits_have_changed(self) -> bool {
-        let control = self
-            .memory
-            .last_disk
-            .lock()
-            .as_ref()
-            .and_then(|(_, disk)| disk.control);
-        let written = self.memory.limits.lock();
-        written.is_some_and(|written| control.is_some_and(|control| control.limits != written))
-    }
-
     /// Observes the server, in at most about a second. As a side effect, this starts monitoring a server that it finds
     /// running, and gives a running server's data directory an ID if it has none.
     pub async fn observe(self) -> PgObservation {
@@ -219,19 +128,27 @@ impl Observer<'_> {
         };
         let status = response.status();
         let standby_status = status.and_then(|status| StandbyStatus::from_row(status, disk.control.as_ref()));
-        // Whether the server presents the TLS certificate that the agent manages.
-        let certified = status.map(|status| {
-            self.instance
-                .certificate_files()
-                .is_certified(status.certificate.as_deref())
-        });
-        let socket_only = status.is_some_and(|status| status.socket_only);
         let server = self.determine_state(&response, interpreted, &disk);
         let not_streaming = self
             .instance
             .stream_inspector()
             .not_streaming(&server, standby_status)
             .await;
+        self.assemble(server, status, disk, not_streaming)
+    }
+
+    /// Combines the readings with the facts that the agent keeps in memory.
+    fn assemble(
+        self,
+        server: Server,
+        status: Option<&StatusRow>,
+        disk: DiskObservation,
+        not_streaming: Option<StreamingDiagnosis>,
+    ) -> PgObservation {
+        let certificates = self.instance.certificate_files();
+        // Whether the server presents the TLS certificate that the agent manages.
+        let certified = status.map(|status| certificates.is_certified(status.certificate.as_deref()));
+        let socket_only = status.is_some_and(|status| status.socket_only);
         let RoleDetails {
             missing_slots,
             slot_names,
@@ -357,179 +274,23 @@ impl Observer<'_> {
             Some(status) => self.interpret(status.clone()).await,
             None => None,
         };
-        let prompt = status.filter(|_| begun.elapsed() < unchanged::TIMEOUT);
-        *self.memory.baseline.lock() = prompt
-            .cloned()
-            .zip(server.clone())
-            .map(|(status, server)| Baseline {
+        let was_prompt = begun.elapsed() < unchanged::TIMEOUT;
+        let baseline = match (status, &server) {
+            (Some(status), Some(server)) if was_prompt => Some(Baseline {
                 begun,
                 postmaster,
                 disk: disk.clone(),
-                status,
-                server,
-            });
+                status: status.clone(),
+                server: server.clone(),
+            }),
+            _ => None,
+        };
+        *self.memory.baseline.lock() = baseline;
         Readings {
             disk,
             response,
             interpreted: server,
         }
-    }
-
-    /// Returns the data directory's ID. `None` if it is missing, has no ID or has diverged, or if the disk does not
-    /// respond.
-    pub async fn data_id(self) -> Option<DataId> {
-        let instance = self.instance.clone();
-        let data_identity = self
-            .with_disk_timeout(move || data_id::read(&instance.config().data_dir))
-            .await;
-        data_identity
-            .filter(|data_identity| data_identity.diverged.is_none())?
-            .id
-    }
-
-    /// Marks the data directory as diverged until it is rewound or replaced. Returns whether it had no such mark.
-    pub async fn mark_diverged(self, why: &str) -> Result<bool, PgError> {
-        let instance = self.instance.clone();
-        let why = why.to_owned();
-        let task = tokio::task::spawn_blocking(move || {
-            let data_dir = &instance.config().data_dir;
-            instance
-                .wal_files()
-                .record_diverged_timeline(data_id::newest_timeline(data_dir));
-            instance.data_directory().mark_writes_of_manual_promotion()?;
-            data_id::mark_diverged(data_dir, &why)
-        });
-        task.await.map_err(|error| PgError::Process {
-            action: "mark the data directory".to_owned(),
-            source: std::io::Error::other(error),
-        })?
-    }
-
-    /// Returns the highest timeline that this node has or had, whichever server created it.
-    pub async fn newest_timeline(self) -> Option<TimelineId> {
-        let instance = self.instance.clone();
-        let from_disk = self
-            .with_disk_timeout(move || data_id::newest_timeline(&instance.config().data_dir))
-            .await;
-        from_disk
-            .flatten()
-            .max(self.instance.wal_files().diverged_timeline())
-    }
-
-    /// Returns the marks of the timelines from `from` on, or `None` if they cannot be read in time. A *mark* is a
-    /// comment in a history file that identifies the promotion for which the cluster reserved the timeline.
-    pub async fn timeline_marks(self, from: TimelineId, reached: TimelineId) -> Option<TimelineMarks> {
-        let read = self
-            .instance
-            .run_blocking(move |instance| timeline_marks::read(instance.data_dir(), from, reached));
-        tokio::time::timeout(PLEDGE_QUERY_TIMEOUT, read).await.ok()?.ok()
-    }
-
-    /// Returns the end of this standby's durable WAL, with its timeline.
-    ///
-    /// # Errors
-    ///
-    /// Fails if no standby responds. Also fails until it has read all WAL that was on disk at its start, because the
-    /// end is unknown before that.
-    pub async fn standby_wal_end(self) -> Result<Position, PgError> {
-        let status = self.query_status(PLEDGE_QUERY_TIMEOUT).await?;
-        let action = "determine the standby's WAL position";
-        if !status.standby {
-            return Err(PgError::unexpected(action, "this server is not in recovery"));
-        }
-        let instance = self.instance.clone();
-        let position = self
-            .with_disk_timeout(move || instance.observer().position_of(&status))
-            .await
-            .flatten();
-        position.ok_or_else(|| PgError::Deadline {
-            action,
-            after: SERVER_TIMEOUT,
-            why: "the standby is still reading the WAL that was on disk at startup; try again".to_owned(),
-        })
-    }
-
-    /// Runs the status query on the control session. Retries once if the connection was lost.
-    pub(crate) async fn query_status(self, deadline: Duration) -> Result<StatusRow, PgError> {
-        let begun = Instant::now();
-        match self.query_status_once(deadline).await {
-            Err(PgError::Connect { .. }) => {
-                self.query_status_once(deadline.saturating_sub(begun.elapsed()))
-                    .await
-            }
-            result => result,
-        }
-    }
-
-    /// Runs the status query, and updates the cache from its result.
-    async fn query_status_once(self, deadline: Duration) -> Result<StatusRow, PgError> {
-        let begun = Instant::now();
-        let action = "query the server status";
-        // The settings that wait for a restart are queried only when their cached list is due for a refresh.
-        let query_pending_restart = self.memory.pending.is_due();
-        let (postmaster, row) = self
-            .instance
-            .control_queries()
-            .with_control(action, deadline, move |control_session| {
-                async move {
-                    let status = control_session.prepared(action, STATUS_SQL).await?;
-                    let row = control_session
-                        .session
-                        .query_one(action, &status, &[&query_pending_restart], NO_TIMEOUT)
-                        .await?;
-                    Ok((control_session.postmaster, row))
-                }
-                .boxed()
-            })
-            .await?;
-        let json: &str = row
-            .try_get("status")
-            .map_err(|error| PgError::unexpected(action, error))?;
-        let status: StatusRow = serde_json::from_str(json)
-            .map_err(|error| PgError::unexpected(action, format!("could not parse the response: {error}")))?;
-        self.handle_status(postmaster, &status);
-        if query_pending_restart {
-            self.refresh_pending_restart(postmaster, begun, &status);
-        }
-        Ok(status)
-    }
-
-    /// Records what a successful status query proves about `postmaster`, and terminates an outdated WAL receiver.
-    fn handle_status(self, postmaster: i32, status: &StatusRow) {
-        self.memory.connected.store(postmaster, Ordering::SeqCst);
-        self.instance.user_settings().record_successful_start();
-        if !status.standby {
-            // A session in the template database would make `CREATE DATABASE` fail.
-            self.instance.control().vacate_template();
-        }
-        let outdated = self
-            .memory
-            .receiver
-            .lock()
-            .outdated_receiver(status, Instant::now());
-        if let Some(pid) = outdated {
-            tracing::info!(
-                pid,
-                "terminating the WAL receiver, which has missed a change of its connection"
-            );
-            self.instance.standby().terminate_receiver(pid);
-        }
-        if is_caught_up_standby(status) {
-            self.memory.caught_up.store(postmaster, Ordering::SeqCst);
-        }
-    }
-
-    /// Stores the settings that wait for a restart, from a query that began at `begun`, and starts a search for updated
-    /// binaries.
-    fn refresh_pending_restart(self, postmaster: i32, begun: Instant, status: &StatusRow) {
-        let settings = status.pending_restart.clone().unwrap_or_default();
-        self.memory.pending.store_settings(postmaster, begun, settings);
-        let running = RunningCode {
-            postmaster,
-            version: status.version,
-            preloaded: status.preloaded.clone().unwrap_or_default(),
-        };
-        inspect_in_background(self.instance, running);
     }
 
     async fn observe_server(self, timeout: Duration) -> Response {
@@ -560,50 +321,6 @@ impl Observer<'_> {
     pub(crate) fn has_served(self, pid: i32) -> bool {
         self.memory.connected.load(Ordering::SeqCst) == pid
     }
-
-    /// Returns whether the data directory is absent, usable, left inconsistent by a rewind, or otherwise unusable.
-    pub(crate) fn condition(self) -> DataDirCondition {
-        if let Err(error) = self.instance.data_directory().require_volumes() {
-            return DataDirCondition::Unusable(error.to_string());
-        }
-        if let Some(why) = self.instance.config_files().foreign_server_reason() {
-            return DataDirCondition::Unusable(why);
-        }
-        let condition = inspect(
-            &self.config.data_dir,
-            self.instance.account(),
-            self.instance.binaries(),
-        );
-        match rewind::interrupted_rewind(&self.config.state_dir) {
-            Some(why) if condition != DataDirCondition::Absent => DataDirCondition::HalfRewound(why),
-            _ => condition,
-        }
-    }
-
-    /// Runs `work` on a blocking thread. Returns `None` if it takes too long.
-    pub(crate) async fn with_disk_timeout<T: Send + 'static>(
-        self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Option<T> {
-        let permit = Arc::clone(&self.memory.disk);
-        let access = async move {
-            let permit = permit.lock_owned().await;
-            let task = tokio::task::spawn_blocking(move || {
-                let _permit = permit;
-                work()
-            });
-            task.await.ok()
-        };
-        tokio::time::timeout(DISK_TIMEOUT, access).await.ok().flatten()
-    }
-}
-
-/// Returns whether the server is a standby that has replayed the WAL that was on its disk at its start.
-fn is_caught_up_standby(status: &StatusRow) -> bool {
-    // A restored server is caught up at its target, although it has later WAL on disk.
-    let at_target = status.paused == Some(true) && status.has_target == Some(true);
-    // Any other standby has replayed the WAL on its disk once it has begun to receive WAL or waits for more.
-    status.standby && (status.receive.is_some() || status.waits_for_wal() || at_target)
 }
 
 fn disk_is_silent() -> Server {

@@ -18,7 +18,7 @@ pub(crate) fn prevents_commits(error: &PgError) -> bool {
 pub(crate) async fn flush_record(session: &Session, action: &'static str) -> Result<Lsn, PgError> {
     let sql = "SELECT pg_logical_emit_message(false, 'pgctl', ''); SELECT pg_switch_wal()";
     session.execute(action, sql, NO_TIMEOUT).await?;
-    crate::configuration::reload::current_flush(session, action).await
+    crate::server::checkpoints::current_flush(session, action).await
 }
 
 /// Waits until as many synchronous standbys have flushed `end` as a commit would wait for.

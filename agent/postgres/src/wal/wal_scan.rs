@@ -108,19 +108,60 @@ fn histories(data_dir: &Path, control: &ControlData) -> Result<Vec<TimelineHisto
     Ok(histories)
 }
 
-/// The outcome of reading one record. Positions are LSNs, and `previous` is the start of the record that it links to.
+/// A record with a correct checksum. Positions are LSNs.
+#[derive(Clone, Copy)]
+struct ValidRecord {
+    start: u64,
+    /// Where the next record starts.
+    end: u64,
+    /// The start of the record that it links to.
+    previous: u64,
+    crc: u32,
+}
+
+/// The outcome of reading one record.
 enum Record {
-    Valid {
-        start: u64,
-        end: u64,
-        previous: u64,
-        crc: u32,
-    },
+    Valid(ValidRecord),
     /// A crash cut the record short, and the server continued on this page.
     Overwritten {
         page: u64,
     },
     Invalid,
+}
+
+/// A record that is being read page by page.
+struct PartialRecord {
+    start: u64,
+    bytes_left: usize,
+    /// The record's header, which may itself span pages.
+    header: Vec<u8>,
+    /// The checksum of the data after the header.
+    data_crc: u32,
+}
+
+impl PartialRecord {
+    /// Begins the record at position `start`, whose first bytes are `bytes`. Returns `None` if its length is impossible.
+    fn begin(start: u64, bytes: &[u8]) -> Option<PartialRecord> {
+        // A record starts with its total length.
+        let length = u32::from_ne_bytes(field(bytes, 0)) as usize;
+        (length >= RECORD_HEADER).then(|| PartialRecord {
+            start,
+            bytes_left: length,
+            header: Vec::with_capacity(RECORD_HEADER),
+            data_crc: 0,
+        })
+    }
+
+    /// Takes the record's next part from the beginning of `bytes`, and returns the length of that part.
+    fn consume(&mut self, bytes: &[u8]) -> u64 {
+        let part = &bytes[..self.bytes_left.min(bytes.len())];
+        let header_left = RECORD_HEADER - self.header.len();
+        let (header, data) = part.split_at(header_left.min(part.len()));
+        self.header.extend_from_slice(header);
+        self.data_crc = crc32c::crc32c_append(self.data_crc, data);
+        self.bytes_left -= part.len();
+        part.len() as u64
+    }
 }
 
 /// Reads records along one timeline history.
@@ -139,24 +180,19 @@ impl Reader<'_> {
     /// Follows the records from the checkpoint on. Returns `None` if not even the first one is valid.
     fn read_to_end(&mut self) -> Result<Option<WalEnd>, PgError> {
         let mut at = self.control.file.checkpoint.0;
-        // The start, end and checksum of the last valid record. Each later record must link back to that start.
-        let mut last = None;
+        let mut last: Option<ValidRecord> = None;
         loop {
             match self.record(at)? {
-                Record::Valid {
-                    start,
-                    end,
-                    previous,
-                    crc,
-                } if last.is_none_or(|(last_start, _, _)| last_start == previous) => {
-                    last = Some((start, end, crc));
-                    at = end;
+                // Each record after the first must link back to its predecessor.
+                Record::Valid(record) if last.is_none_or(|last| last.start == record.previous) => {
+                    last = Some(record);
+                    at = record.end;
                 }
                 Record::Overwritten { page } if last.is_some() => at = page,
-                Record::Valid { .. } | Record::Overwritten { .. } | Record::Invalid => break,
+                Record::Valid(_) | Record::Overwritten { .. } | Record::Invalid => break,
             }
         }
-        Ok(last.map(|(_, end, crc)| {
+        Ok(last.map(|ValidRecord { end, crc, .. }| {
             let timeline = wal_files::timeline_of_end(self.history, Lsn(end));
             let ancestors = self.history.switches.iter().filter(|it| it.timeline < timeline);
             WalEnd {
@@ -169,54 +205,57 @@ impl Reader<'_> {
 
     /// Reads and verifies the record at position `at`, which may span pages.
     fn record(&mut self, mut at: u64) -> Result<Record, PgError> {
-        let (page_size, segment_size) = (self.control.page_size, self.control.segment_size);
         // The timeline that contains the byte at `at`.
         let timeline = wal_files::timeline_of_end(self.history, Lsn(at + 1));
-        let mut header = Vec::with_capacity(RECORD_HEADER);
-        let (mut start, mut bytes_left, mut crc) = (None, 0, 0);
-        // Each iteration reads the record's part on one page. `start` is set from the first part on.
-        while start.is_none() || bytes_left > 0 {
-            let page_start = at - at % page_size;
+        let mut page_start = self.page_start(at);
+        if !self.load_page(page_start, timeline)? {
+            return Ok(Record::Invalid);
+        }
+        if at == page_start {
+            if self.page_flags() & FIRST_IS_CONTRECORD != 0 {
+                return Ok(Record::Invalid);
+            }
+            at += self.page_header_size(page_start);
+        }
+        let first_bytes = &self.page[(at - page_start) as usize..];
+        let Some(mut record) = PartialRecord::begin(at, first_bytes) else {
+            return Ok(Record::Invalid);
+        };
+        at += record.consume(first_bytes);
+
+        // Each further part follows the header of the next page, which must mark it as a continuation.
+        while record.bytes_left > 0 {
+            page_start = at;
             if !self.load_page(page_start, timeline)? {
                 return Ok(Record::Invalid);
             }
-            // Check and skip the page header. Its flags must mark a continuation exactly if the record began
-            // on an earlier page.
-            if at == page_start {
-                let flags = u16::from_ne_bytes(field(&self.page, FLAGS_OFFSET));
-                let magic = u16::from_ne_bytes(field(&self.page, MAGIC_OFFSET));
-                if start.is_some() && flags & overwrite_contrecord_flag(magic) != 0 {
-                    return Ok(Record::Overwritten { page: page_start });
-                }
-                if (flags & FIRST_IS_CONTRECORD != 0) != start.is_some() {
-                    return Ok(Record::Invalid);
-                }
-                at += match at.is_multiple_of(segment_size) {
-                    true => SEGMENT_HEADER,
-                    false => PAGE_HEADER,
-                };
+            let magic = u16::from_ne_bytes(field(&self.page, MAGIC_OFFSET));
+            if self.page_flags() & overwrite_contrecord_flag(magic) != 0 {
+                return Ok(Record::Overwritten { page: page_start });
             }
-            let rest = &self.page[(at - page_start) as usize..];
-            // A record starts with its total length.
-            if start.is_none() {
-                start = Some(at);
-                bytes_left = u32::from_ne_bytes(field(rest, 0)) as usize;
-                if bytes_left < RECORD_HEADER {
-                    return Ok(Record::Invalid);
-                }
+            if self.page_flags() & FIRST_IS_CONTRECORD == 0 {
+                return Ok(Record::Invalid);
             }
-            // Collect the record's header, which may itself span pages, and add the data after it to the checksum.
-            let part = &rest[..bytes_left.min(rest.len())];
-            let (header_part, data) = part.split_at((RECORD_HEADER - header.len()).min(part.len()));
-            header.extend_from_slice(header_part);
-            crc = crc32c::crc32c_append(crc, data);
-            bytes_left -= part.len();
-            at += part.len() as u64;
+            let header_size = self.page_header_size(page_start);
+            at += header_size + record.consume(&self.page[header_size as usize..]);
         }
-        Ok(match start {
-            Some(start) => self.verify_record(start..at, &header, crc),
-            None => Record::Invalid,
-        })
+        Ok(self.verify_record(record.start..at, &record.header, record.data_crc))
+    }
+
+    fn page_start(&self, at: u64) -> u64 {
+        at - at % self.control.page_size
+    }
+
+    /// Returns `xlp_info` of the loaded page.
+    fn page_flags(&self) -> u16 {
+        u16::from_ne_bytes(field(&self.page, FLAGS_OFFSET))
+    }
+
+    fn page_header_size(&self, page_start: u64) -> u64 {
+        match page_start.is_multiple_of(self.control.segment_size) {
+            true => SEGMENT_HEADER,
+            false => PAGE_HEADER,
+        }
     }
 
     /// Checks the record at `position` against the checksum in its `header`. `data_crc` covers the data after the header.
@@ -229,12 +268,12 @@ impl Reader<'_> {
             header[RESOURCE_MANAGER_OFFSET] == RM_XLOG_ID && header[INFO_OFFSET] & 0xF0 == XLOG_SWITCH;
         // The next record starts at a multiple of 8 bytes, or in the next segment after a switch.
         let alignment = if is_switch { self.control.segment_size } else { 8 };
-        Record::Valid {
+        Record::Valid(ValidRecord {
             start: position.start,
             end: position.end.next_multiple_of(alignment),
             previous: u64::from_ne_bytes(field(header, PREVIOUS_OFFSET)),
             crc,
-        }
+        })
     }
 
     /// Loads the page at `address` for a record of `timeline`; false if no file has it. The first segment of a later
