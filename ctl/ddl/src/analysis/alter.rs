@@ -6,12 +6,15 @@
 //! and `danger` reports one of the severity `Danger`. Their last argument is suggested SQL, which may be empty. A
 //! `TablePart` is one subcommand, with its parsed `action` and its `sql` text.
 
-use super::lock::LockMode::{AccessExclusive, AccessShare, Share, ShareRowExclusive, ShareUpdateExclusive};
-use super::safe_sql::{EXPAND_HINT, IN_TRANSACTION, Replacement, SafeSql, is_independent, pending_names};
-use super::{Analyzer, LockMode, Severity, unchanged_note};
+mod fix;
+
+use super::lock::LockMode::{AccessExclusive, Share, ShareRowExclusive, ShareUpdateExclusive};
+use super::safe_sql::{EXPAND_HINT, Replacement, pending_names};
+use super::{Analyzer, LockMode, Severity};
 use crate::model::{
     AlteredKind, ConstraintKind, Expr, Name, StatementKind, TableAction, TablePart, identifier, quote,
 };
+use fix::AnalyzedPart;
 
 /// The effect of one subcommand on its table.
 pub(super) struct Effect {
@@ -48,14 +51,6 @@ impl Effect {
     }
 }
 
-/// A subcommand and its safer form.
-struct AnalyzedPart<'a> {
-    part: &'a TablePart,
-    replacement: Replacement,
-    /// The index of the last finding that the subcommand added.
-    last_finding: Option<usize>,
-}
-
 impl Analyzer<'_> {
     /// Analyzes every subcommand, applies its effect to the table and its children, and builds the automatic fix.
     pub(super) fn alter_table(&mut self, statement_kind: &StatementKind) {
@@ -79,14 +74,7 @@ impl Analyzer<'_> {
         let mut strongest_lock: Option<LockMode> = None;
         for part in parts {
             let findings_before = self.analysis.findings.len();
-            let effect = if kind == AlteredKind::View {
-                self.view_action(&table, &part.action)
-            } else if self.catalog.indexes.contains_key(&table) {
-                // The statement names an index instead of a table.
-                Effect::brief(AccessExclusive)
-            } else {
-                self.action(&table, part)
-            };
+            let effect = self.analyze_subcommand(kind, &table, part);
             strongest_lock = strongest_lock.max(Some(effect.lock));
             self.apply_effect(&table, &part.action, &effect);
             analyzed_parts.push(AnalyzedPart {
@@ -95,14 +83,29 @@ impl Analyzer<'_> {
                 last_finding: (findings_before..self.analysis.findings.len()).last(),
             });
         }
+        if kind != AlteredKind::Table {
+            return;
+        }
         // A table that this file has created needs no fix, because no other session can be using it yet.
-        if kind == AlteredKind::Table && !self.catalog.is_new(&table) {
+        if !self.catalog.is_new(&table) {
             self.build_fix(&table, *if_exists, &analyzed_parts);
         }
         let blocks_writes = strongest_lock >= Some(Share);
-        let locks_children = !only && parts.iter().any(|part| reaches_children(&part.action));
-        if kind == AlteredKind::Table && blocks_writes && locks_children {
+        let locks_children = !only && parts.iter().any(|part| warns_about_child_locks(&part.action));
+        if blocks_writes && locks_children {
             self.report_child_locks(&table);
+        }
+    }
+
+    /// Reports the findings for one subcommand and returns its effect.
+    fn analyze_subcommand(&mut self, kind: AlteredKind, relation: &Name, part: &TablePart) -> Effect {
+        if kind == AlteredKind::View {
+            self.view_action(relation, &part.action)
+        } else if self.catalog.indexes.contains_key(relation) {
+            // The statement names an index instead of a table.
+            Effect::brief(AccessExclusive)
+        } else {
+            self.action(relation, part)
         }
     }
 
@@ -136,43 +139,6 @@ impl Analyzer<'_> {
         }
     }
 
-    /// Combines the subcommands' safer forms into one fix: preparatory statements, a single ALTER TABLE, and follow-up
-    /// statements. If that is impossible, appends the reason to the findings.
-    fn build_fix(&mut self, table: &Name, if_exists: bool, parts: &[AnalyzedPart<'_>]) {
-        let finding_indexes: Vec<usize> = parts
-            .iter()
-            .filter(|it| !matches!(it.replacement, Replacement::Unchanged))
-            .filter_map(|it| it.last_finding)
-            .collect();
-        if finding_indexes.is_empty() {
-            return;
-        }
-        let blocker = self.statement_fix_blocker(table, if_exists);
-        match blocker.or_else(|| last_part_fix_blocker(parts)) {
-            None => self.analysis.fix = Some(self.statements(table, &combine(parts))),
-            Some(why) => {
-                for finding_index in finding_indexes {
-                    let finding = &mut self.analysis.findings[finding_index];
-                    finding.message.push_str(&unchanged_note(why));
-                }
-            }
-        }
-    }
-
-    /// Returns the circumstance that rules out a fix for any subcommand.
-    fn statement_fix_blocker(&self, table: &Name, if_exists: bool) -> Option<&'static str> {
-        let is_parent = || !self.catalog.descendants(table).is_empty() || self.catalog.partitioned(table);
-        if self.context.in_transaction {
-            Some(IN_TRANSACTION)
-        } else if if_exists {
-            Some("with IF EXISTS the table may not exist, and the safer form requires it")
-        } else if self.only && is_parent() {
-            Some("ONLY changes the meaning for a table with partitions or child tables")
-        } else {
-            None
-        }
-    }
-
     /// Reports the findings for one subcommand of `ALTER VIEW` and returns its effect.
     fn view_action(&mut self, view: &Name, action: &TableAction) -> Effect {
         match action {
@@ -199,16 +165,10 @@ impl Analyzer<'_> {
         match &part.action {
             TableAction::AddColumn { column, .. } => self.add_column(table, column),
             TableAction::DropColumn { column, .. } => self.drop_column(table, column),
-            TableAction::SetDefault(_)
-            | TableAction::DropDefault(_)
-            | TableAction::DropExpression(_)
-            | TableAction::AddIdentity(_)
-            | TableAction::DropIdentity(_) => Effect::brief(AccessExclusive),
             TableAction::SetIdentity {
                 column,
                 restart: true,
             } => self.restart_identity(table, column),
-            TableAction::SetIdentity { restart: false, .. } => Effect::brief(AccessExclusive),
             TableAction::SetNotNull(column) => self.set_not_null(table, column),
             TableAction::DropNotNull(column) => self.drop_not_null(table, column),
             TableAction::SetType {
@@ -218,8 +178,6 @@ impl Analyzer<'_> {
                 using,
             } => self.set_type(table, column, ty, collation.as_deref(), using.as_ref(), &part.sql),
             TableAction::SetExpression { column, value } => self.set_expression(table, column, value),
-            TableAction::SetStatistics(_) | TableAction::ClusterOn => Effect::brief(ShareUpdateExclusive),
-            TableAction::SetColumnOptions(_) => Effect::brief(ShareUpdateExclusive),
             TableAction::SetOptions(names) => self.set_storage_parameters(table, names),
             TableAction::SetStorage(_)
             | TableAction::SetCompression(_)
@@ -232,7 +190,6 @@ impl Analyzer<'_> {
             TableAction::ValidateConstraint(name) => self.validate(table, name),
             TableAction::DropConstraint { name, .. } => self.drop_constraint(table, name),
             TableAction::AlterConstraint { name, enforced } => self.alter_constraint(table, name, *enforced),
-            TableAction::RenameConstraint { .. } => Effect::brief(AccessExclusive),
             TableAction::RenameColumn { from, to } => self.rename_column(table, from, to),
             TableAction::Rename(to) => self.rename_table(table, to),
             TableAction::SetSchema(_) => {
@@ -252,7 +209,18 @@ impl Analyzer<'_> {
                 self.lock_relation(parent, ShareUpdateExclusive);
                 Effect::brief(AccessExclusive)
             }
-            TableAction::Other => Effect::brief(AccessExclusive),
+            // The remaining subcommands only take a lock, and have no finding.
+            TableAction::SetStatistics(_) | TableAction::SetColumnOptions(_) | TableAction::ClusterOn => {
+                Effect::brief(ShareUpdateExclusive)
+            }
+            TableAction::SetDefault(_)
+            | TableAction::DropDefault(_)
+            | TableAction::DropExpression(_)
+            | TableAction::AddIdentity(_)
+            | TableAction::SetIdentity { restart: false, .. }
+            | TableAction::DropIdentity(_)
+            | TableAction::RenameConstraint { .. }
+            | TableAction::Other => Effect::brief(AccessExclusive),
         }
     }
 
@@ -368,55 +336,6 @@ impl Analyzer<'_> {
         );
         Effect::brief(AccessExclusive)
     }
-
-    /// Records an `ACCESS SHARE` lock on each relation and, for a view, on the relations that it reads.
-    pub(super) fn lock_for_reading(&mut self, relations: &[Name]) {
-        for relation in relations {
-            let relation = self.catalog.resolve(relation);
-            self.lock(&relation, AccessShare);
-            let view_sources: Vec<Name> = self
-                .catalog
-                .table(&relation)
-                .map(|entry| entry.reads.clone())
-                .unwrap_or_default();
-            for name in view_sources {
-                self.lock(&name, AccessShare);
-            }
-        }
-    }
-}
-
-/// Returns why the last subcommand that prevents a combined fix does so.
-fn last_part_fix_blocker(parts: &[AnalyzedPart<'_>]) -> Option<&'static str> {
-    parts.iter().rev().find_map(|it| match &it.replacement {
-        Replacement::Unavailable(why) => Some(*why),
-        Replacement::SafeSql(recipe) if !can_prepare_first(it.part, recipe, parts) => {
-            Some("its actions depend on each other, so split them into separate statements")
-        }
-        Replacement::SafeSql(_) | Replacement::Unchanged => None,
-    })
-}
-
-/// Preparatory statements run before all subcommands, so no other subcommand may depend on their columns.
-fn can_prepare_first(part: &TablePart, recipe: &SafeSql, parts: &[AnalyzedPart<'_>]) -> bool {
-    let mut others = parts.iter().filter(|other| !std::ptr::eq(other.part, part));
-    recipe.before.is_empty() || others.all(|other| is_independent(&other.part.action, &recipe.columns))
-}
-
-fn combine(parts: &[AnalyzedPart<'_>]) -> SafeSql {
-    let mut combined = SafeSql::default();
-    for analyzed in parts {
-        match &analyzed.replacement {
-            Replacement::Unchanged => combined.actions.push(analyzed.part.sql.clone()),
-            Replacement::Unavailable(_) => {}
-            Replacement::SafeSql(recipe) => {
-                combined.before.extend(recipe.before.iter().cloned());
-                combined.actions.extend(recipe.actions.iter().cloned());
-                combined.after.extend(recipe.after.iter().cloned());
-            }
-        }
-    }
-    combined
 }
 
 /// Returns whether the subcommand never recurses to partitions and child tables.
@@ -440,8 +359,9 @@ fn affects_only_parent(action: &TableAction) -> bool {
     )
 }
 
-/// Returns whether rule `H60` warns that the subcommand also locks every partition or child table.
-fn reaches_children(action: &TableAction) -> bool {
+/// Returns whether rule `H60` warns that the subcommand also locks every partition or child table. This covers only some
+/// of the subcommands that recurse, so it is not the opposite of `affects_only_parent`.
+fn warns_about_child_locks(action: &TableAction) -> bool {
     matches!(
         action,
         TableAction::AddColumn { .. }

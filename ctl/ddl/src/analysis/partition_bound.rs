@@ -10,19 +10,19 @@
 //! and writes a bound as SQL conditions for suggested constraints. Both work on tokens: `with_tokens(prefix, sql, f)`
 //! passes the tokens of `sql` to `f`, where `prefix` only makes it a complete statement.
 
+mod tokens;
+mod value;
+mod value_range;
+
 use crate::model::{Expr, TypeName, quote};
-use crate::parse::{SqlToken, SqlTokenKind, with_tokens};
+use crate::parse::{SqlToken, with_tokens};
 use std::cmp::Ordering;
+use tokens::{is_keyword, split, strip_keywords, unparenthesized};
+use value::{Value, parse_constant};
+use value_range::ValueRange;
 
 /// Makes a bound a complete statement for the tokenizer. Token offsets include its length.
 const BOUND_PREFIX: &str = "ALTER TABLE t ATTACH PARTITION p ";
-
-/// A constant in a bound or condition.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Value {
-    Number(i128),
-    Text(String),
-}
 
 /// A partition's bound on its one key column.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,55 +43,6 @@ enum BoundTokens<'w, 'a> {
         to: Option<&'w [SqlToken<'a>]>,
     },
     List(Vec<&'w [SqlToken<'a>]>),
-}
-
-/// The values that a set of conditions allows in the key column.
-#[derive(Debug, Default, Clone, PartialEq, Eq)]
-struct ValueRange {
-    not_null: bool,
-    /// The lower limit, inclusive or not.
-    lower: Option<Value>,
-    upper: Option<UpperLimit>,
-    /// The only allowed values, from `=` or `IN`.
-    one_of: Option<Vec<Value>>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum UpperLimit {
-    Inclusive(Value),
-    Exclusive(Value),
-}
-
-impl Value {
-    /// Returns `None` if the order depends on the type or collation.
-    fn compare(&self, other: &Value) -> Option<Ordering> {
-        match (self, other) {
-            (Value::Number(one), Value::Number(other)) => Some(one.cmp(other)),
-            (Value::Text(one), Value::Text(other)) if one == other => Some(Ordering::Equal),
-            (Value::Text(one), Value::Text(other)) => {
-                Some(normalize_timestamp(one)?.cmp(&normalize_timestamp(other)?))
-            }
-            _ => None,
-        }
-    }
-
-    /// Returns whether the order relative to `other` is known and passes `test`.
-    fn compares(&self, test: fn(Ordering) -> bool, other: &Value) -> bool {
-        self.compare(other).is_some_and(test)
-    }
-}
-
-/// Normalizes an ISO date or timestamp so that text order equals chronological order.
-fn normalize_timestamp(text: &str) -> Option<String> {
-    let shape: String = text
-        .chars()
-        .map(|c| if c.is_ascii_digit() { '0' } else { c })
-        .collect();
-    match shape.as_str() {
-        "0000-00-00" => Some(format!("{text} 00:00:00")),
-        "0000-00-00 00:00:00" => Some(text.to_owned()),
-        _ => None,
-    }
 }
 
 impl<'w, 'a> BoundTokens<'w, 'a> {
@@ -207,18 +158,21 @@ impl BoundConditions {
                 ))
             }
             BoundTokens::Range { from, to } => {
-                let (mut within, mut outside) = (format!("{key} IS NOT NULL"), format!("{key} IS NULL"));
-                for (limit, inside_operator, outside_operator) in [(from, ">=", "<"), (to, "<", ">=")] {
-                    let Some(limit) = limit else { continue };
-                    let is_multicolumn = split(limit, ",").len() != 1;
-                    if is_multicolumn {
-                        return None;
-                    }
-                    let limit = constant_sql(bound, limit)?;
-                    within.push_str(&format!(" AND {key} {inside_operator} {limit}"));
-                    outside.push_str(&format!(" OR {key} {outside_operator} {limit}"));
+                let mut conditions = BoundConditions {
+                    within: format!("{key} IS NOT NULL"),
+                    outside: format!("{key} IS NULL"),
+                };
+                if let Some(from) = from {
+                    let from = range_limit_sql(bound, from)?;
+                    conditions.within.push_str(&format!(" AND {key} >= {from}"));
+                    conditions.outside.push_str(&format!(" OR {key} < {from}"));
                 }
-                Some(BoundConditions { within, outside })
+                if let Some(to) = to {
+                    let to = range_limit_sql(bound, to)?;
+                    conditions.within.push_str(&format!(" AND {key} < {to}"));
+                    conditions.outside.push_str(&format!(" OR {key} >= {to}"));
+                }
+                Some(conditions)
             }
         })?
     }
@@ -242,6 +196,14 @@ impl BoundConditions {
     }
 }
 
+/// Returns the text of one end of a range bound, or `None` if it has several columns.
+fn range_limit_sql<'b>(bound: &'b str, limit: &[SqlToken<'_>]) -> Option<&'b str> {
+    if split(limit, ",").len() != 1 {
+        return None;
+    }
+    constant_sql(bound, limit)
+}
+
 /// Returns the part of `bound` that `tokens` were read from.
 fn constant_sql<'b>(bound: &'b str, tokens: &[SqlToken<'_>]) -> Option<&'b str> {
     let (first, last) = (tokens.first()?, tokens.last()?);
@@ -251,228 +213,25 @@ fn constant_sql<'b>(bound: &'b str, tokens: &[SqlToken<'_>]) -> Option<&'b str> 
 /// Returns whether two conditions are equal, ignoring parentheses and casts. This is valid only for the conditions of
 /// [`BoundConditions`], which do not mix AND and OR.
 pub(super) fn same_condition(one: &str, other: &str) -> bool {
-    // Reduce a condition to its case-folded tokens, without parentheses and `::type` casts.
-    let bare = |sql: &str| {
-        with_tokens("SELECT ", sql, |tokens| {
-            let mut bare = Vec::new();
-            let mut tokens = tokens.iter().peekable();
-            while let Some(token) = tokens.next() {
-                // Skip a cast: its colons, and the type name after them.
-                if token.text.starts_with(':') {
-                    while tokens.next_if(|next| next.text.starts_with(':')).is_some() {}
-                    tokens.next();
-                } else if !matches!(token.text, "(" | ")") {
-                    bare.push(token.folded.clone());
-                }
-            }
-            bare
-        })
-    };
-    bare(one).is_some_and(|one| bare(other) == Some(one))
+    let significant = |sql: &str| with_tokens("SELECT ", sql, without_parentheses_and_casts);
+    significant(one).is_some_and(|one| significant(other) == Some(one))
 }
 
-impl ValueRange {
-    /// Returns the values that `checks` allow in the column `key`.
-    fn from_checks(key: &str, key_type: Option<&TypeName>, checks: &[&Expr]) -> ValueRange {
-        let mut range = ValueRange::default();
-        for check in checks {
-            // A condition that cannot be parsed proves nothing.
-            let _ = with_tokens("SELECT ", &check.sql, |tokens| {
-                range.add_condition(tokens, key, key_type)
-            });
-        }
-        range
-    }
-
-    fn all_at_least(&self, limit: &Value) -> bool {
-        self.starts_at_or_above(limit) || self.lists_only(|value| value.compares(Ordering::is_ge, limit))
-    }
-
-    fn all_below(&self, limit: &Value) -> bool {
-        self.ends_below(limit) || self.lists_only(|value| value.compares(Ordering::is_lt, limit))
-    }
-
-    fn starts_at_or_above(&self, limit: &Value) -> bool {
-        self.lower
-            .as_ref()
-            .is_some_and(|lower| lower.compares(Ordering::is_ge, limit))
-    }
-
-    fn ends_below(&self, limit: &Value) -> bool {
-        match &self.upper {
-            Some(UpperLimit::Inclusive(upper)) => upper.compares(Ordering::is_lt, limit),
-            Some(UpperLimit::Exclusive(upper)) => upper.compares(Ordering::is_le, limit),
-            None => false,
+/// Returns the case-folded tokens, without parentheses and `::type` casts.
+fn without_parentheses_and_casts(tokens: &[SqlToken<'_>]) -> Vec<String> {
+    let mut kept = Vec::new();
+    let mut is_in_cast = false;
+    for token in tokens {
+        if token.text.starts_with(':') {
+            is_in_cast = true;
+        } else if is_in_cast {
+            // This token is the type's name, which ends the cast.
+            is_in_cast = false;
+        } else if !matches!(token.text, "(" | ")") {
+            kept.push(token.folded.clone());
         }
     }
-
-    /// Returns whether the allowed values are a list, and all of them pass `test`.
-    fn lists_only(&self, test: impl Fn(&Value) -> bool) -> bool {
-        self.one_of.as_ref().is_some_and(|values| values.iter().all(test))
-    }
-
-    /// Narrows the range by a condition on the key column. Conditions of an unsupported form are ignored.
-    fn add_condition(&mut self, condition: &[SqlToken<'_>], key: &str, key_type: Option<&TypeName>) {
-        if let Some(inner) = unparenthesized(condition) {
-            return self.add_condition(inner, key, key_type);
-        }
-        if split(condition, "or").len() > 1 {
-            return;
-        }
-        // Each part of a conjunction narrows the range separately.
-        let parts = split(condition, "and");
-        if parts.len() > 1 {
-            for part in parts {
-                self.add_condition(part, key, key_type);
-            }
-            return;
-        }
-        match condition {
-            [name, between, rest @ ..] if is_key(name, key) && between.is("between") => {
-                if let [low, high] = split(rest, "and")[..] {
-                    self.add_comparison(">=", parse_constant(low, key_type));
-                    self.add_comparison("<=", parse_constant(high, key_type));
-                }
-            }
-            [name, is, not, null] if is_key(name, key) && is.is("is") && not.is("not") && null.is("null") => {
-                self.not_null = true;
-            }
-            [name, token, list @ ..] if is_key(name, key) && token.is("in") => {
-                if let Some(values) = parse_constant_list(list, key_type) {
-                    self.one_of = Some(values);
-                }
-            }
-            [name, rest @ ..] if is_key(name, key) => {
-                // An operator such as `<=` may consist of several tokens.
-                let symbols = rest
-                    .iter()
-                    .take_while(|token| token.kind == SqlTokenKind::Symbol && is_comparison(token.text));
-                let symbols: Vec<&str> = symbols.map(|token| token.text).collect();
-                self.add_comparison(
-                    &symbols.concat(),
-                    parse_constant(&rest[symbols.len()..], key_type),
-                );
-            }
-            _ => {}
-        }
-    }
-
-    fn add_comparison(&mut self, operator: &str, operand: Option<Value>) {
-        let Some(value) = operand else { return };
-        match operator {
-            "=" => self.one_of = Some(vec![value]),
-            ">" | ">=" => self.lower = Some(value),
-            "<" => self.upper = Some(UpperLimit::Exclusive(value)),
-            "<=" => self.upper = Some(UpperLimit::Inclusive(value)),
-            _ => {}
-        }
-    }
-}
-
-fn is_comparison(symbol: &str) -> bool {
-    symbol.chars().all(|c| matches!(c, '<' | '>' | '='))
-}
-
-fn is_keyword(tokens: &[SqlToken<'_>], keyword: &str) -> bool {
-    matches!(tokens, [token] if token.is(keyword))
-}
-
-fn is_key(token: &SqlToken<'_>, key: &str) -> bool {
-    token.is_name() && token.folded == key
-}
-
-/// Returns the tokens inside a pair of parentheses that encloses all of `tokens`.
-fn unparenthesized<'w, 'a>(tokens: &'w [SqlToken<'a>]) -> Option<&'w [SqlToken<'a>]> {
-    let [open, inner @ .., close] = tokens else {
-        return None;
-    };
-    let mut depth = 1_u32;
-    for token in inner {
-        if token.is("(") {
-            depth += 1;
-        } else if token.is(")") {
-            depth = depth.checked_sub(1).filter(|depth| *depth > 0)?;
-        }
-    }
-    (open.is("(") && close.is(")") && depth == 1).then_some(inner)
-}
-
-/// Splits at each `by` outside parentheses, except the AND of a BETWEEN.
-fn split<'w, 'a>(tokens: &'w [SqlToken<'a>], by: &str) -> Vec<&'w [SqlToken<'a>]> {
-    let (mut depth, mut open_betweens) = (0_i32, 0_u32);
-    let is_separator = |token: &SqlToken<'_>| {
-        if token.is("(") {
-            depth += 1;
-        } else if token.is(")") {
-            depth -= 1;
-        }
-        if depth == 0 && token.is("between") {
-            open_betweens += 1;
-        }
-        let separates = depth == 0 && token.is(by);
-        if separates && by == "and" && open_betweens > 0 {
-            open_betweens -= 1;
-            return false;
-        }
-        separates
-    };
-    tokens.split(is_separator).collect()
-}
-
-/// Returns the rest of `tokens` if they begin with the keywords `first`.
-fn strip_keywords<'w, 'a>(tokens: &'w [SqlToken<'a>], first: &[&str]) -> Option<&'w [SqlToken<'a>]> {
-    let (head, rest) = tokens.split_at_checked(first.len())?;
-    head.iter()
-        .zip(first)
-        .all(|(token, first)| token.is(first))
-        .then_some(rest)
-}
-
-fn parse_constant_list(tokens: &[SqlToken<'_>], key_type: Option<&TypeName>) -> Option<Vec<Value>> {
-    let elements = split(unparenthesized(tokens)?, ",");
-    elements
-        .into_iter()
-        .map(|element| parse_constant(element, key_type))
-        .collect()
-}
-
-/// Parses a constant. Returns `None` if the tokens are not a constant, or are cast to a type other than the key's.
-fn parse_constant(tokens: &[SqlToken<'_>], key_type: Option<&TypeName>) -> Option<Value> {
-    if let Some(inner) = unparenthesized(tokens) {
-        return parse_constant(inner, key_type);
-    }
-    // Separate the value from its type, which is written as `value::type` or as `type 'value'`.
-    let colons = tokens.iter().position(|token| token.text.starts_with(':'));
-    let (value, cast) = tokens.split_at(colons.unwrap_or(tokens.len()));
-    let cast: Vec<&str> = cast
-        .iter()
-        .map(|token| token.text.trim_matches(':'))
-        .filter(|text| !text.is_empty())
-        .collect();
-    let (value, cast) = match value {
-        [ty, value] if ty.is_name() && value.kind == SqlTokenKind::String => {
-            (std::slice::from_ref(value), ty.text.to_owned())
-        }
-        value => (value, cast.join(" ")),
-    };
-    if let Some(key_type) = key_type.filter(|_| !cast.is_empty())
-        && TypeName::canonical(&cast.to_ascii_lowercase()) != key_type.base
-    {
-        return None;
-    }
-    match value {
-        [literal] if literal.kind == SqlTokenKind::Number => literal.text.parse().ok().map(Value::Number),
-        [minus, literal] if minus.is("-") && literal.kind == SqlTokenKind::Number => literal
-            .text
-            .parse::<i128>()
-            .ok()
-            .map(|number| Value::Number(-number)),
-        [literal] if literal.kind == SqlTokenKind::String => {
-            let inner = literal.text.strip_prefix('\'')?.strip_suffix('\'')?;
-            Some(Value::Text(inner.to_owned()))
-        }
-        _ => None,
-    }
+    kept
 }
 
 #[cfg(test)]

@@ -8,16 +8,19 @@
 //! `recorded` is a table as the expansion stored it, and `current` is what the server reports about it now.
 //!
 //! A `Table` is the plan for one table, and a `Version` is the stored record of one expansion. A table is
-//! `without_view` if the new application uses it directly instead of through a view. The `up` expression of a shadow
-//! column converts an old value to the new type.
+//! `without_view` if the new application uses it directly instead of through a view.
+
+mod columns;
+mod reuse;
 
 use super::create_version::{Addition, table_index_step, validate_step};
-use super::facts::{ColumnFacts, ConstraintFacts, Facts, IndexFacts, State, TableFacts, Version};
+use super::facts::{Facts, State, TableFacts, Version};
 use super::partitions::{local_dependents, with_current_partitions};
 use super::replacements::{self, is_replacement};
-use super::validate::{identity_of, not_null_check_name};
-use super::{Constraint, Expansion, Index, Shadow, Table, key_locks};
+use super::{Expansion, Index, Table, key_locks};
 use crate::plan::Step;
+use columns::update_shadows;
+use reuse::{reuse_constraints, reuse_indexes};
 
 /// Returns the tables that remain to be contracted, and the steps that build their missing replacements.
 pub fn reconcile(
@@ -112,7 +115,7 @@ fn uncontracted_tables(version: &Version, facts: &Facts, errors: &mut Vec<String
         .filter(|it| it.has_shadows() || !it.without_view)
     {
         let Some(current) = facts.of(recorded).filter(|it| has_expected_columns(recorded, it)) else {
-            // In that state, an interrupted attempt has already contracted this table.
+            // If the version is `Contracting`, an interrupted attempt has already contracted this table.
             if version.state != State::Contracting {
                 errors.push(format!(
                     "{}: the table has changed since the version was opened; check its definition",
@@ -144,151 +147,12 @@ fn add_referencing_tables(tables: &mut Vec<Table>, facts: &Facts) {
     }
 }
 
-/// Updates each shadow column from its old column, and returns an error for each conflict.
-fn update_shadows(table: &mut Table, current: &TableFacts) -> Vec<String> {
-    let mut errors = Vec::new();
-    for column in &mut table.columns {
-        let (Some(shadow), Some(now)) = (&mut column.shadow, current.column(&column.name)) else {
-            continue;
-        };
-        if let Err(conflict) = update_shadow(shadow, now, &current.schema) {
-            errors.push(format!(
-                "{}: column {} was altered after the expansion, and {conflict}; restore that, contract, and \
-                 repeat the migration",
-                current.sql(),
-                column.name
-            ));
-        }
-    }
-    errors
-}
-
 /// Returns whether all changing columns of the table and their shadow columns still exist.
 fn has_expected_columns(table: &Table, facts: &TableFacts) -> bool {
     table.columns.iter().all(|column| match &column.shadow {
         Some(shadow) => facts.column(&column.name).is_some() && facts.column(&shadow.name).is_some(),
         None => column.name == column.new_name || facts.column(&column.name).is_some(),
     })
-}
-
-/// A later change to an old column whose meaning for the new column is unknown.
-#[derive(Debug, thiserror::Error)]
-enum Conflict {
-    #[error("its type is no longer {0} with the same collation")]
-    Type(String),
-    #[error("its default is not {}", .0.as_deref().unwrap_or("NULL"))]
-    Default(Option<String>),
-    #[error("it is nullable, unlike the new column")]
-    Nullable,
-    #[error("it is NOT NULL, unlike the new column")]
-    NotNull,
-}
-
-/// Applies to `shadow` the changes that its old column, described by `now`, has received since the expansion.
-fn update_shadow(shadow: &mut Shadow, now: &ColumnFacts, schema: &str) -> Result<(), Conflict> {
-    let was_identity = shadow.identity.is_some();
-    shadow.source = now.clone();
-    shadow.sequence = now.sequence.clone();
-    shadow.identity = identity_of(now, schema);
-    // The recorded default of an identity column is only the `nextval` call for the view.
-    if was_identity {
-        shadow.default = None;
-    }
-    // `original` has the old column's properties at the time of the expansion.
-    let has_other_collation = shadow
-        .original
-        .as_ref()
-        .is_some_and(|it| it.collation != now.collation);
-    if now.ty != shadow.old_ty || has_other_collation {
-        return Err(Conflict::Type(shadow.old_ty.clone()));
-    }
-    let Some(original) = &shadow.original else {
-        return check_without_original(shadow, now);
-    };
-    if now.default != original.default {
-        // The default could be meant in the old or in the new unit.
-        if shadow.up.is_some() && now.default.is_some() {
-            return Err(Conflict::Default(original.default.clone()));
-        }
-        shadow.default = now.default.clone();
-    }
-    if now.not_null != original.not_null {
-        shadow.not_null = now.not_null.then(|| not_null_check_name(&shadow.name));
-    }
-    Ok(())
-}
-
-/// Checks a shadow column from an earlier release, which did not record whether a difference between the two columns
-/// was requested. Any difference is therefore a conflict if the old column was `altered` after the expansion.
-fn check_without_original(shadow: &Shadow, now: &ColumnFacts) -> Result<(), Conflict> {
-    if !now.altered {
-        return Ok(());
-    }
-    if now.default != shadow.default {
-        return Err(Conflict::Default(shadow.default.clone()));
-    }
-    match &shadow.not_null {
-        Some(_) if !now.not_null => Err(Conflict::Nullable),
-        None if now.not_null => Err(Conflict::NotNull),
-        _ => Ok(()),
-    }
-}
-
-/// Gives each planned index the name of an existing replacement that still matches. Returns the indexes that have none.
-fn reuse_indexes(table: &mut Table, recorded: Option<&Table>, current: &TableFacts) -> Vec<Index> {
-    let mut unused: Vec<&IndexFacts> = current
-        .indexes
-        .iter()
-        .filter(|it| is_replacement(&it.name) && it.valid)
-        .collect();
-    let mut missing = Vec::new();
-    for planned in &mut table.indexes {
-        let found = unused
-            .iter()
-            .position(|existing| index_matches(existing, planned, recorded));
-        match found {
-            Some(found) => planned.twin = unused.remove(found).name.clone(),
-            None => missing.push(planned.clone()),
-        }
-    }
-    missing
-}
-
-/// The server may print an existing replacement with other casts, so its recorded definition counts too.
-fn index_matches(existing: &IndexFacts, planned: &Index, recorded: Option<&Table>) -> bool {
-    let mut recorded_indexes = recorded.into_iter().flat_map(|table| &table.indexes);
-    let has_same_definition = existing.definition == planned.definition
-        || recorded_indexes.any(|it| it.twin == existing.name && it.definition == planned.definition);
-    // `source` is the original index.
-    has_same_definition
-        && existing.unique == planned.unique
-        && existing.tablespace == planned.source.tablespace
-}
-
-/// Gives each planned constraint the name of an existing replacement that still matches, if there is one.
-fn reuse_constraints(table: &mut Table, recorded: Option<&Table>, current: &TableFacts) {
-    let mut unused: Vec<&ConstraintFacts> = current
-        .constraints
-        .iter()
-        .filter(|it| is_replacement(&it.name))
-        .collect();
-    for planned in &mut table.constraints {
-        let found = unused
-            .iter()
-            .position(|existing| constraint_matches(existing, planned, recorded));
-        if let Some(found) = found {
-            planned.twin = unused.remove(found).name.clone();
-        }
-    }
-}
-
-/// Like `index_matches`. A constraint can still be validated, but a validated one cannot become NOT VALID again.
-fn constraint_matches(existing: &ConstraintFacts, planned: &Constraint, recorded: Option<&Table>) -> bool {
-    let mut recorded_constraints = recorded.into_iter().flat_map(|table| &table.constraints);
-    let has_same_definition = existing.bare_definition() == planned.definition
-        || recorded_constraints.any(|it| it.twin == existing.name && it.definition == planned.definition);
-    let is_wrongly_validated = existing.validated && !planned.validated;
-    has_same_definition && !is_wrongly_validated
 }
 
 /// Returns the steps that add the replacement constraints that do not exist, and validate those that must be valid.

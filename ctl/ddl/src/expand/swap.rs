@@ -7,20 +7,26 @@
 //! A `Table` is the plan for one table, and `current` is the server's description of it. A table is `without_view` if
 //! the new application keeps using it directly. `unused_for_s` is how long the old columns must not have been written.
 //!
-//! The `source` of a shadow column or an index is the server's description of the original. The `parent` of a
-//! constraint is the table that a foreign key references, and `changing_parent` is set if the referenced columns change
-//! too. `old_views` are the views of earlier schema versions that use the old columns.
+//! Each transaction does the following for a group of tables:
+//!
+//! 1. It locks the tables, and checks that they have not changed since planning.
+//! 2. It drops the original foreign keys.
+//! 3. It drops the triggers and the old columns, and renames the shadow columns.
+//! 4. It renames the replacements, and then the tables.
+//!
+//! The `source` of an index is the server's description of the original. The `parent` of a constraint is the table
+//! that a foreign key references, and `changing_parent` is set if the referenced columns change too.
+
+mod column;
 
 use super::create_version::locks_with_partitions;
-use super::facts::{COLUMN_DIGESTS_SQL, ColumnFacts, Facts, IndexFacts, TableFacts};
+use super::facts::{COLUMN_DIGESTS_SQL, Facts, IndexFacts, TableFacts};
 use super::replacements::is_replacement;
 use super::usage::final_write_check;
-use super::validate::not_null_check_name;
-use super::{
-    Column, Expansion, Identity, Shadow, Table, functions, helpers, key_locks, literal, transaction, views,
-};
+use super::{Expansion, Table, functions, helpers, key_locks, literal, transaction};
 use crate::model::quote;
 use crate::plan::Step;
+use column::{replace_column, restore_properties};
 
 /// Returns one step for all tables that foreign keys between changing columns connect, and one for each other table.
 pub fn steps(expansion: &Expansion, tables: &[Table], facts: &Facts, unused_for_s: Option<u64>) -> Vec<Step> {
@@ -182,18 +188,7 @@ fn drop_constraint(table: &str, constraint: &str) -> String {
 
 /// Removes the objects that served the two versions of a table, and then replaces each changing column.
 fn replace_columns(expansion: &Expansion, table: &Table, current: &TableFacts, facts: &Facts) -> Vec<String> {
-    let name = table.sql();
-    let mut sql: Vec<String> = table
-        .old_views
-        .iter()
-        .map(|view| format!("DROP VIEW {view}"))
-        .collect();
-    // These triggers keep the columns in sync. The first copies writes that come through the view, so it needs one.
-    let (first_trigger, last_trigger) = functions::trigger_names(expansion);
-    sql.extend((!table.without_view).then(|| format!("DROP TRIGGER {first_trigger} ON {name}")));
-    sql.push(format!("DROP TRIGGER {last_trigger} ON {name}"));
-    // This trigger kept upserts working while each unique index existed twice.
-    sql.push(key_locks::drop_trigger(expansion, table));
+    let mut sql = drop_old_views_and_triggers(expansion, table);
     sql.extend(drop_outdated_indexes(table, current));
     for (column, shadow) in table.shadows() {
         if !table.without_view {
@@ -220,6 +215,23 @@ fn replace_columns(expansion: &Expansion, table: &Table, current: &TableFacts, f
     sql
 }
 
+fn drop_old_views_and_triggers(expansion: &Expansion, table: &Table) -> Vec<String> {
+    let name = table.sql();
+    // The views of earlier schema versions use the old columns.
+    let mut sql: Vec<String> = table
+        .old_views
+        .iter()
+        .map(|view| format!("DROP VIEW {view}"))
+        .collect();
+    // These triggers keep the columns in sync. The first copies writes that come through the view, so it needs one.
+    let (first_trigger, last_trigger) = functions::trigger_names(expansion);
+    sql.extend((!table.without_view).then(|| format!("DROP TRIGGER {first_trigger} ON {name}")));
+    sql.push(format!("DROP TRIGGER {last_trigger} ON {name}"));
+    // This trigger kept upserts working while each unique index existed twice.
+    sql.push(key_locks::drop_trigger(expansion, table));
+    sql
+}
+
 /// Drops the replacement indexes that the plan no longer includes.
 fn drop_outdated_indexes(table: &Table, current: &TableFacts) -> Vec<String> {
     current
@@ -229,155 +241,6 @@ fn drop_outdated_indexes(table: &Table, current: &TableFacts) -> Vec<String> {
         .filter(|index| !table.indexes.iter().any(|planned| planned.twin == index.name))
         .map(|index| format!("DROP INDEX {}", table.qualify(&index.name)))
         .collect()
-}
-
-/// Drops the old column, and gives the shadow column its name, NOT NULL, default, identity and storage.
-fn replace_column(table: &Table, column: &Column, shadow: &Shadow) -> Vec<String> {
-    let (name, new_name) = (table.sql(), quote(&column.new_name));
-    let mut sql = save_sequence(table, shadow);
-    sql.push(format!("ALTER TABLE {name} DROP COLUMN {}", quote(&column.name)));
-    sql.push(format!(
-        "ALTER TABLE {name} RENAME COLUMN {} TO {new_name}",
-        quote(&shadow.name)
-    ));
-    sql.extend(restore_not_null(table, &new_name, shadow));
-    let default_action = match &shadow.default {
-        Some(default) if shadow.identity.is_none() => format!("SET DEFAULT {default}"),
-        _ => "DROP DEFAULT".to_owned(),
-    };
-    sql.push(format!(
-        "ALTER TABLE {name} ALTER COLUMN {new_name} {default_action}"
-    ));
-    if let Some(identity) = &shadow.identity {
-        sql.extend(restore_identity(table, &new_name, shadow, identity));
-    }
-    sql.extend(restore_storage(&name, &new_name, shadow));
-    sql
-}
-
-/// Keeps the column's sequence from being lost with the old column, and widens it if the column becomes `bigint`.
-///
-/// An owned sequence moves to the shadow column. An identity sequence cannot move, so its position is saved in two
-/// transaction-local settings, which the SQL of `restore_identity` reads.
-fn save_sequence(table: &Table, shadow: &Shadow) -> Vec<String> {
-    let mut sql = Vec::new();
-    match (&shadow.identity, &shadow.sequence) {
-        (Some(identity), Some(sequence)) => sql.extend([
-            // Renaming locks out `nextval`.
-            format!("ALTER SEQUENCE {sequence} RENAME TO {}", quote(&identity.twin)),
-            format!(
-                "SELECT set_config('pgctl.last_value', last_value::text, true), set_config('pgctl.is_called', is_called::text, true) FROM {}",
-                table.qualify(&identity.twin)
-            ),
-        ]),
-        (None, Some(sequence)) => sql.push(format!("ALTER SEQUENCE {sequence} OWNED BY {}.{}", table.sql(), quote(&shadow.name))),
-        (_, None) => {}
-    }
-    if shadow.is_bigint() {
-        let sequences = shadow.source.narrow_sequences.iter();
-        sql.extend(sequences.map(|sequence| format!("ALTER SEQUENCE {sequence} AS bigint")));
-    }
-    sql
-}
-
-/// Makes the renamed shadow column NOT NULL if the plan says so, and drops the CHECK constraint that stood in for that.
-/// The validated CHECK constraint lets NOT NULL skip the table scan.
-fn restore_not_null(table: &Table, column: &str, shadow: &Shadow) -> Vec<String> {
-    let name = table.sql();
-    let mut sql = Vec::new();
-    if shadow.not_null.is_some() {
-        match &shadow.source.not_null_constraint {
-            None => sql.push(format!("ALTER TABLE {name} ALTER COLUMN {column} SET NOT NULL")),
-            // Since PostgreSQL 18, NOT NULL has a name and can have a comment.
-            Some((constraint, comment_text)) => {
-                sql.push(format!(
-                    "ALTER TABLE {name} ADD CONSTRAINT {} NOT NULL {column}",
-                    quote(constraint)
-                ));
-                sql.extend(constraint_comment(table, constraint, comment_text.as_deref()));
-            }
-        }
-    }
-    let check = quote(&not_null_check_name(&shadow.name));
-    sql.push(format!("ALTER TABLE {name} DROP CONSTRAINT IF EXISTS {check}"));
-    sql
-}
-
-/// Creates the identity sequence again, with the position that `save_sequence` saved, its privileges and its comment.
-fn restore_identity(table: &Table, column: &str, shadow: &Shadow, identity: &Identity) -> Vec<String> {
-    let sequence = table.qualify(&identity.sequence);
-    let text = literal(&sequence);
-    let mut sql = vec![
-        format!(
-            "ALTER TABLE {} ALTER COLUMN {column} ADD GENERATED {} AS IDENTITY (SEQUENCE NAME {sequence} {})",
-            table.sql(),
-            identity.generated,
-            identity.options
-        ),
-        format!(
-            "SELECT setval({text}, current_setting('pgctl.last_value')::bigint, current_setting('pgctl.is_called')::boolean)"
-        ),
-        // Remove what ALTER DEFAULT PRIVILEGES has granted on the new sequence.
-        pg_quote::do_block(&format!(
-            "DECLARE it text; BEGIN FOR it IN SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END FROM pg_class, \
-             aclexplode(relacl) WHERE oid = {text}::regclass AND grantee <> relowner LOOP \
-             EXECUTE format('REVOKE ALL ON SEQUENCE %s FROM %s', {text}, it); END LOOP; END"
-        )),
-    ];
-    // These roles were granted USAGE only so that the view's default could call `nextval`.
-    let temporary_users = views::temporary_sequence_users(table, shadow);
-    for grant in &shadow.source.sequence_grants {
-        let is_temporary = grant.privilege == "USAGE" && temporary_users.contains(grant.to.as_str());
-        if !is_temporary {
-            sql.push(grant.sql("", &format!("SEQUENCE {sequence}")));
-        }
-    }
-    sql.extend(comment(
-        &format!("SEQUENCE {sequence}"),
-        shadow.source.sequence_comment.as_deref(),
-    ));
-    sql
-}
-
-/// `ALTER COLUMN TYPE` resets storage and compression, so only later changes to them are kept: the clauses that the old
-/// column has now (`source`), but did not have at the time of the expansion (`original`).
-fn restore_storage(table: &str, column: &str, shadow: &Shadow) -> Vec<String> {
-    let is_later = |clause: &&String| {
-        shadow
-            .original
-            .as_ref()
-            .is_some_and(|it| !it.storage.contains(clause))
-    };
-    let clauses = shadow.source.storage.iter().filter(is_later);
-    clauses
-        .map(|clause| format!("ALTER TABLE {table} ALTER COLUMN {column} SET {clause}"))
-        .collect()
-}
-
-/// Copies the properties that a table and each of its partitions have separately.
-fn restore_properties(
-    relation: &TableFacts,
-    column: &Column,
-    old: &ColumnFacts,
-    shadow: Option<&ColumnFacts>,
-) -> Vec<String> {
-    let (table, name) = (relation.sql(), quote(&column.new_name));
-    let set = format!("ALTER TABLE ONLY {table} ALTER COLUMN {name} SET");
-    let mut sql = Vec::new();
-    // The default statistics target is -1, or NULL from PostgreSQL 17 on.
-    sql.extend(
-        old.statistics
-            .filter(|target| *target >= 0)
-            .map(|target| format!("{set} STATISTICS {target}")),
-    );
-    sql.extend(old.options.as_ref().map(|options| format!("{set} ({options})")));
-    sql.extend(comment(&format!("COLUMN {table}.{name}"), old.comment.as_deref()));
-    // Replace the shadow column's privileges with those that the old column has now.
-    for grant in shadow.iter().flat_map(|it| &it.grants) {
-        sql.push(format!("REVOKE ALL ({name}) ON {table} FROM {}", grant.to));
-    }
-    sql.extend(old.grants.iter().map(|grant| grant.sql(&column.new_name, &table)));
-    sql
 }
 
 /// Gives the replacement indexes and constraints the names and comments of the originals. The `parts` of an index are

@@ -5,8 +5,8 @@
 //! tables. Contracting the version later makes the change permanent.
 //!
 //! A rename needs only the views. A column whose type changes also gets a shadow column of the new type, which a
-//! backfill fills and triggers keep in sync. The `up` conversion computes a new value from an old one, and `down` does
-//! the reverse. Each index and constraint on the column gets a replacement (`twin`) on the shadow column.
+//! backfill fills and triggers keep in sync. Each index and constraint on the column gets a replacement on the shadow
+//! column.
 //!
 //! `TableValidator` builds this plan for one table. It continues after an error, so that all errors are reported
 //! together.
@@ -14,14 +14,16 @@
 //! A *widening* is the special change of integer keys to `bigint`. It needs no views, because applications keep using
 //! the tables. The *rollout role* is the database role that runs the change.
 
+mod shadow;
 mod triggers;
 
-use super::change::{Change, ColumnChange, TableChange};
-use super::facts::{ColumnFacts, Facts, State, TableFacts, Version};
-use super::rename_columns::rename_columns;
-use super::replacements::{self, PREFIX, replacement_name};
-use super::{Column, Expansion, Identity, Original, Shadow, Table, literal};
-use crate::model::{Name, identifier, quote};
+pub(super) use shadow::{identity_of, not_null_check_name};
+
+use super::change::{Change, TableChange};
+use super::facts::{Facts, State, TableFacts, Version};
+use super::replacements::{self, PREFIX};
+use super::{Column, Expansion, Table};
+use crate::model::Name;
 use std::collections::BTreeSet;
 
 /// The maximum length of a version name in bytes. It is limited because other names contain it.
@@ -70,30 +72,25 @@ pub fn validate_change(
             errors.push(format!("table {name} does not exist"));
             continue;
         };
-        // A table without a change of its own is listed only because its foreign keys must be replaced.
-        let has_own_change = *requested != TableChange::default();
         let mut validator = TableValidator {
             name,
             table,
             facts,
             versions,
             overrides,
-            without_view: change.widening || !has_own_change,
+            without_view: !needs_view(&change, requested),
             errors: Vec::new(),
             notes: Vec::new(),
         };
-        tables.push(validator.table(requested));
+        tables.push(validator.plan_table(requested));
         validators.push(validator);
     }
     // Then plan the indexes and constraints. A foreign key depends on the shadow columns of both its tables.
     errors.extend(replacements::plan(&mut tables, facts, versions));
     for (table, mut validator) in tables.iter_mut().zip(validators) {
-        errors.extend(
-            table
-                .indexes
-                .iter()
-                .filter_map(|index| replacements::build_error(validator.table, index)),
-        );
+        for index in &table.indexes {
+            errors.extend(replacements::build_error(validator.table, index));
+        }
         if table.partitioned {
             validator.plan_partitions(table);
         }
@@ -114,6 +111,14 @@ pub fn validate_change(
     })
 }
 
+/// Returns whether the new application uses a table through a view. A table without a change of its own is listed only
+/// because its foreign keys must be replaced.
+fn needs_view(change: &Change, requested: &TableChange) -> bool {
+    let has_own_change = *requested != TableChange::default();
+    has_own_change && !change.widening
+}
+
+/// Returns the caveats that concern the whole change.
 fn general_notes(change: &Change, tables: &[Table]) -> Vec<String> {
     let mut notes = Vec::new();
     if tables.iter().any(Table::has_shadows) {
@@ -184,7 +189,7 @@ impl TableValidator<'_> {
     }
 
     /// Validates the changes to this table, and describes the table's two versions.
-    fn table(&mut self, requested: &TableChange) -> Table {
+    fn plan_table(&mut self, requested: &TableChange) -> Table {
         let table_facts = self.table;
         let changes_types = requested.columns.values().any(|column| column.ty.is_some());
         self.check_table();
@@ -192,7 +197,7 @@ impl TableValidator<'_> {
             self.check_backfill();
             self.check_publications();
         }
-        let columns = self.columns(requested);
+        let columns = self.plan_columns(requested);
         self.check_column_names(requested, &columns);
         let mut table = Table {
             schema: table_facts.schema.clone(),
@@ -215,21 +220,27 @@ impl TableValidator<'_> {
             table.grants.clear();
         }
         if changes_types {
-            self.check_whole_row_triggers(&table);
-            table.suppress_triggers = self.backfill_runs_as_replica(&table);
-            table.watched_key = self.watched_key(&table);
-            self.notes.push(format!(
-                "{}: the old application's prepared statements with SELECT * or RETURNING * fail once with \"cached plan must \
-                 not change result type\", as after any ADD COLUMN",
-                self.name
-            ));
+            self.plan_shadow_updates(&mut table);
         }
         self.note_renamed_columns_in_triggers(&table);
         table
     }
 
+    /// Decides how the shadow columns are filled without disturbing the table's own triggers, and notes how adding them
+    /// affects the old application.
+    fn plan_shadow_updates(&mut self, table: &mut Table) {
+        self.check_whole_row_triggers(table);
+        table.suppress_triggers = self.backfill_runs_as_replica(table);
+        table.watched_key = self.watched_key(table);
+        self.notes.push(format!(
+                "{}: the old application's prepared statements with SELECT * or RETURNING * fail once with \"cached plan must \
+                 not change result type\", as after any ADD COLUMN",
+                self.name
+            ));
+    }
+
     /// Describes every column, with a shadow column for each one whose type changes.
-    fn columns(&mut self, requested: &TableChange) -> Vec<Column> {
+    fn plan_columns(&mut self, requested: &TableChange) -> Vec<Column> {
         let table_facts = self.table;
         let mut taken: Vec<String> = table_facts
             .columns
@@ -286,8 +297,8 @@ impl TableValidator<'_> {
             let mut grants = self.table.grants.iter();
             grants.any(|it| it.privilege == "SELECT" && (it.to == role || it.to == "PUBLIC"))
         };
-        let mut grants = self.table.columns.iter().flat_map(|column| &column.grants);
-        grants.any(|it| it.privilege == "SELECT" && !reads_table(&it.to))
+        let mut column_grants = self.table.columns.iter().flat_map(|column| &column.grants);
+        column_grants.any(|it| it.privilege == "SELECT" && !reads_table(&it.to))
     }
 
     /// Returns whether a table rewrite fills the shadow columns instead of a backfill. The server reports `bytes` only
@@ -306,7 +317,14 @@ impl TableValidator<'_> {
         if !table_facts.owned {
             self.reject("the rollout role lacks the privileges of the table's owner");
         }
-        let view_needs_row_security = table_facts.row_security && !self.without_view;
+        self.check_row_security();
+        self.check_no_uncontracted_version();
+        self.check_hierarchy();
+    }
+
+    /// Rejects row security that the table's view could not preserve.
+    fn check_row_security(&mut self) {
+        let view_needs_row_security = self.table.row_security && !self.without_view;
         if view_needs_row_security && self.facts.server_version < 150_000 {
             self.reject(
                 "the table uses row security, which views preserve only in PostgreSQL 15 or later (security_invoker)",
@@ -317,18 +335,25 @@ impl TableValidator<'_> {
                 "a view cannot preserve both row security and a SELECT privilege on only some columns",
             );
         }
-        // A table can be part of only one version that is not contracted yet.
-        let uncontracted = self.versions.iter().find(|version| {
-            version.state != State::Contracted
-                && version
-                    .expansion
-                    .tables
-                    .iter()
-                    .any(|table| table.schema == table_facts.schema && table.name == table_facts.name)
-        });
-        if let Some(uncontracted) = uncontracted {
-            self.reject(uncontracted.next_step());
+    }
+
+    /// A table can be part of only one version that is not contracted yet.
+    fn check_no_uncontracted_version(&mut self) {
+        let (table_facts, versions) = (self.table, self.versions);
+        let is_this_table =
+            |table: &Table| table.schema == table_facts.schema && table.name == table_facts.name;
+        let mut uncontracted = versions
+            .iter()
+            .filter(|version| version.state != State::Contracted);
+        if let Some(version) = uncontracted.find(|version| version.expansion.tables.iter().any(is_this_table))
+        {
+            self.reject(version.next_step());
         }
+    }
+
+    /// Rejects a partition, and a table that uses inheritance.
+    fn check_hierarchy(&mut self) {
+        let table_facts = self.table;
         // `related` means that the table takes part in partitioning or inheritance.
         if table_facts.partition {
             self.reject("the table is a partition; alter the partitioned table instead");
@@ -364,180 +389,4 @@ impl TableValidator<'_> {
             ));
         }
     }
-
-    /// Validates a column's type change and describes its shadow column. `used_names` lists the columns in use.
-    fn shadow(
-        &mut self,
-        column: &ColumnFacts,
-        change: &ColumnChange,
-        used_names: &mut Vec<String>,
-    ) -> Shadow {
-        let name = &column.name;
-        let ty = change.ty.clone().unwrap_or_default();
-        if column.generated {
-            self.reject(format!(
-                "{name} is a generated column; change its expression with `pgctl ddl apply`"
-            ));
-        }
-        self.check_time_zone(column, change);
-        let identity = self.identity(column, change);
-        let default = self.shadow_default(column, change);
-        let not_null = change.not_null.unwrap_or(column.not_null);
-        self.check_nulls(column, change);
-        self.check_conversions(name, change);
-        let shadow = replacement_name(name, used_names);
-        Shadow {
-            original: Some(Original {
-                default: column.default.clone(),
-                not_null: column.not_null,
-                collation: column.collation.clone(),
-                storage: column.storage.clone(),
-                sequence_grants: column.sequence_grants.clone(),
-            }),
-            source: column.clone(),
-            not_null: not_null.then(|| not_null_check_name(&shadow)),
-            name: shadow,
-            ty,
-            old_ty: column.ty.clone(),
-            up: change.up.clone(),
-            down: change.down.clone(),
-            default,
-            sequence: column.sequence.clone(),
-            identity,
-            comment: column.comment.clone(),
-            // The default statistics target is -1, or NULL from PostgreSQL 17 on.
-            statistics: column.statistics.filter(|target| *target >= 0),
-        }
-    }
-
-    /// Returns the default of the new column. Rejects a change that converts the values but keeps the old default.
-    fn shadow_default(&mut self, column: &ColumnFacts, change: &ColumnChange) -> Option<String> {
-        if !column.identity.is_empty() {
-            // The new application draws values from the same sequence.
-            let sequence = column.sequence.as_ref()?;
-            return Some(format!(
-                "pg_catalog.nextval({}::pg_catalog.regclass)",
-                literal(sequence)
-            ));
-        }
-        // `requested` is `None` for DROP DEFAULT.
-        if let Some(requested) = &change.default {
-            return requested.clone();
-        }
-        if column.default.is_some() && change.up.is_some() {
-            let name = &column.name;
-            self.reject(format!(
-                "column {name} has a default, and its values are converted; specify the new default with ALTER COLUMN {name} SET DEFAULT ..."
-            ));
-            return None;
-        }
-        column.default.clone()
-    }
-
-    /// A NULL that one version allows must have a valid counterpart in the other.
-    fn check_nulls(&mut self, column: &ColumnFacts, change: &ColumnChange) {
-        let name = &column.name;
-        let old_is_nullable = !column.not_null;
-        let new_is_nullable = !change.not_null.unwrap_or(column.not_null);
-        // The trigger cannot tell an explicit NULL that comes through the view from an omitted value.
-        let null_becomes_default = column.default.is_some() && new_is_nullable && !self.without_view;
-        if null_becomes_default && !self.overrides.null_becomes_default {
-            self.reject(format!(
-                "column {name} is nullable and has a default, so an explicit NULL inserted by the new application is treated \
-                 as omitted and becomes the default; use --null-becomes-default if no application inserts NULL, or drop the \
-                 default first"
-            ));
-        }
-        if old_is_nullable && !new_is_nullable && change.up.is_none() {
-            self.reject(format!(
-                "column {name} is nullable only in the old version; specify a replacement for NULL with USING coalesce({name}, \
-                 ...)"
-            ));
-        }
-        if !old_is_nullable && new_is_nullable && change.down.is_none() {
-            self.reject(format!(
-                "column {name} is nullable only in the new version; specify a replacement for NULL with -- pgctl:down {name} = \
-                 coalesce({name}, ...)"
-            ));
-        }
-    }
-
-    /// Validates the change of an identity column.
-    fn identity(&mut self, column: &ColumnFacts, change: &ColumnChange) -> Option<Identity> {
-        if column.identity.is_empty() {
-            return None;
-        }
-        let converts_values = change.up.is_some() || change.down.is_some();
-        let drops_not_null = change.not_null == Some(false);
-        if converts_values || drops_not_null || change.default.is_some() {
-            self.reject(format!(
-                "{} is an identity column: only a change to a larger type is supported, without conversions or a default",
-                column.name
-            ));
-        }
-        identity_of(column, &self.table.schema)
-    }
-
-    /// Rejects conversions that use another column. The triggers detect the writing version from which column of the
-    /// pair changed, so a change to a third column would be ambiguous.
-    fn check_conversions(&mut self, name: &str, change: &ColumnChange) {
-        let new_name = change.rename.as_deref().unwrap_or(name);
-        let directions = [
-            ("USING", &change.up, name),
-            ("pgctl:down", &change.down, new_name),
-        ];
-        for (clause, expression, allowed) in directions {
-            let mut others = used_columns(expression.as_deref().unwrap_or_default(), self.table);
-            others.retain(|column| column.as_str() != allowed);
-            for other in others {
-                self.reject(format!(
-                    "{clause} of {name} uses {other}, but may use only {allowed}: pgctl detects which version wrote a row from the changed columns"
-                ));
-            }
-        }
-    }
-}
-
-/// Lists each occurrence of a column of `table` in the SQL `expression`.
-fn used_columns(expression: &str, table: &TableFacts) -> Vec<String> {
-    let mut used = Vec::new();
-    // Nothing is renamed. The call only visits each column name in the expression.
-    let _unchanged = rename_columns(expression, |word| {
-        if table.column(word).is_some() {
-            used.push(word.to_owned());
-        }
-        None
-    });
-    used
-}
-
-/// Describes the column's identity, if it has one. In `column.identity`, `a` stands for ALWAYS.
-pub(super) fn identity_of(column: &ColumnFacts, schema: &str) -> Option<Identity> {
-    if column.identity.is_empty() {
-        return None;
-    }
-    // Reduce the sequence's SQL name to its bare name: strip the schema, which is always the table's, and unquote.
-    let qualified = column.sequence.as_deref().unwrap_or_default();
-    let schema_prefix = format!("{}.", quote(schema));
-    let sequence = qualified.strip_prefix(&schema_prefix).unwrap_or(qualified);
-    let sequence = match sequence.strip_prefix('"').and_then(|name| name.strip_suffix('"')) {
-        Some(name) => name.replace("\"\"", "\""),
-        None => sequence.to_owned(),
-    };
-    Some(Identity {
-        generated: if column.identity == "a" {
-            "ALWAYS"
-        } else {
-            "BY DEFAULT"
-        }
-        .to_owned(),
-        twin: identifier::truncate(&format!("{PREFIX}{sequence}")).to_owned(),
-        sequence,
-        options: column.sequence_options.clone().unwrap_or_default(),
-    })
-}
-
-/// Returns the name of the CHECK constraint that forbids NULL in a shadow column.
-pub(super) fn not_null_check_name(shadow: &str) -> String {
-    format!("pgctl_nn_{}", shadow.strip_prefix(PREFIX).unwrap_or(shadow))
 }

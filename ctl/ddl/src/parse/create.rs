@@ -28,6 +28,23 @@ struct TableElements {
     like: Vec<Name>,
 }
 
+/// The clauses of CREATE TABLE that follow the parenthesized list.
+#[derive(Default)]
+struct TableClauses {
+    inherits: Vec<Name>,
+    /// A partition's `FOR VALUES ...` or `DEFAULT` clause.
+    bound: String,
+    partition_by: Option<String>,
+    /// For CREATE TABLE AS, the tables that the query reads.
+    query_reads: Option<Vec<Name>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ViewKind {
+    Plain { or_replace: bool },
+    Materialized,
+}
+
 impl Cursor<'_, '_> {
     /// Parses the text after `CREATE [TEMP] TABLE`.
     pub fn create_table(&mut self, temporary: bool) -> Option<StatementKind> {
@@ -42,50 +59,46 @@ impl Cursor<'_, '_> {
         if self.eat("of") {
             self.name();
         }
-        let TableElements {
-            columns,
-            constraints,
-            like,
-        } = self.table_elements();
-        // Read the clauses after the list, and step over those that the analysis does not need.
-        let mut inherits = Vec::new();
-        let mut bound = String::new();
-        let mut partition_by = None;
-        let mut reads = Vec::new();
-        let mut from_query = false;
+        let elements = self.table_elements();
+        let clauses = self.table_clauses(partition_of.as_ref());
+        Some(StatementKind::CreateTable {
+            table,
+            if_not_exists,
+            temporary,
+            columns: elements.columns,
+            constraints: elements.constraints,
+            like: elements.like,
+            inherits: clauses.inherits,
+            partition_of,
+            bound: clauses.bound,
+            partition_by: clauses.partition_by,
+            from_query: clauses.query_reads.is_some(),
+            reads: clauses.query_reads.unwrap_or_default(),
+        })
+    }
+
+    /// Reads the clauses after the list, and steps over those that the analysis does not need.
+    fn table_clauses(&mut self, partition_of: Option<&Name>) -> TableClauses {
+        let mut clauses = TableClauses::default();
         while !self.done() {
             if self.eat("inherits") {
                 let inner = self.parens();
-                inherits = self.subcursor(inner).names();
-            } else if partition_of.is_some() && (self.at("for values") || self.at("default")) {
+                clauses.inherits = self.subcursor(inner).names();
+            } else if partition_of.is_some() && self.at_any(&["for values", "default"]) {
                 let words = self.until(&["partition by", "using", "with (", "tablespace"]);
-                bound = self.text(words);
+                clauses.bound = self.text(words);
             } else if self.eat("partition by") {
                 let words = self.until(&["using", "with (", "tablespace", "without"]);
-                partition_by = Some(self.text(words));
+                clauses.partition_by = Some(self.text(words));
             } else if self.eat("as") {
-                from_query = true;
-                reads = self.reads();
+                clauses.query_reads = Some(self.reads());
                 // With no keyword to stop at, this skips the rest of the query.
                 self.until(&[]);
             } else {
                 self.step_over();
             }
         }
-        Some(StatementKind::CreateTable {
-            table,
-            if_not_exists,
-            temporary,
-            columns,
-            constraints,
-            like,
-            inherits,
-            partition_of,
-            bound,
-            partition_by,
-            reads,
-            from_query,
-        })
+        clauses
     }
 
     fn table_elements(&mut self) -> TableElements {
@@ -103,8 +116,10 @@ impl Cursor<'_, '_> {
         elements
     }
 
-    /// Parses the text after `CREATE [UNIQUE] INDEX`.
-    pub fn create_index(&mut self, unique: bool) -> Option<StatementKind> {
+    /// Parses the text after `CREATE`, from `[UNIQUE] INDEX` on.
+    pub fn create_index(&mut self) -> Option<StatementKind> {
+        let unique = self.eat("unique");
+        self.eat("index");
         let concurrently = self.eat("concurrently");
         let if_not_exists = self.eat("if not exists");
         let index = if self.at("on") {
@@ -150,16 +165,16 @@ impl Cursor<'_, '_> {
     }
 
     /// Parses the text after `CREATE ... VIEW`.
-    pub fn create_view(&mut self, or_replace: bool, materialized: bool) -> Option<StatementKind> {
+    pub fn create_view(&mut self, kind: ViewKind) -> Option<StatementKind> {
         let if_not_exists = self.eat("if not exists");
         let view = self.name()?;
         self.until(&["as"]);
         let body = Body::new(&self.text(self.rest()), "sql");
         Some(StatementKind::CreateView {
             view,
-            or_replace,
+            or_replace: kind == ViewKind::Plain { or_replace: true },
             if_not_exists,
-            materialized,
+            materialized: kind == ViewKind::Materialized,
             reads: self.reads(),
             body,
         })

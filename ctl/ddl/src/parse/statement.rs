@@ -5,6 +5,7 @@
 //! its tokens. A call whose result is unused skips syntax that the analysis does not need. A method returns `None` for
 //! a statement that it does not recognize.
 
+use super::create::ViewKind;
 use super::cursor::Cursor;
 use super::tokens::SqlToken;
 use crate::model::{AlteredKind, DroppedKind, IndexAction, ReindexTarget, StatementKind};
@@ -106,20 +107,16 @@ impl Cursor<'_, '_> {
             "global temp",
         ]);
         self.eat("unlogged");
-        // The flags below are `temporary` for a table, `unique` for an index, `or_replace` and `materialized` for a
-        // view, and `alter` for a publication.
         if self.eat("table") {
             self.create_table(temporary)
         } else if self.eat("foreign table") {
             self.create_table(false)
-        } else if self.eat("unique index") {
-            self.create_index(true)
-        } else if self.eat("index") {
-            self.create_index(false)
+        } else if self.at_any(&["unique index", "index"]) {
+            self.create_index()
         } else if self.eat_any(&["recursive view", "view"]) {
-            self.create_view(or_replace, false)
+            self.create_view(ViewKind::Plain { or_replace })
         } else if self.eat("materialized view") {
-            self.create_view(false, true)
+            self.create_view(ViewKind::Materialized)
         } else if self.eat("sequence") {
             self.create_sequence()
         } else if self.eat_any(&["constraint trigger", "trigger"]) {
@@ -131,31 +128,44 @@ impl Cursor<'_, '_> {
         } else if self.eat("policy") {
             self.on_table("CREATE POLICY")
         } else if self.eat("rule") {
-            let name = self.ident()?;
-            self.until(&["to"]);
-            self.eat("to");
-            Some(StatementKind::TableProperty {
-                what: "CREATE RULE",
-                name,
-                table: self.name()?,
-            })
+            self.create_rule()
         } else if self.eat("domain") {
             self.create_domain()
         } else if self.eat("type") {
-            let name = self.name()?;
-            Some(StatementKind::CreateType {
-                name,
-                enumeration: self.at("as enum"),
-            })
+            self.create_type()
         } else if self.eat("publication") {
+            // `false` selects the syntax of CREATE instead of ALTER.
             self.publication(false)
         } else if self.eat("statistics") {
-            self.until(&["from"]);
-            self.eat("from");
-            Some(StatementKind::CreateStatistics { table: self.name() })
+            Some(self.create_statistics())
         } else {
             None
         }
+    }
+
+    fn create_rule(&mut self) -> Option<StatementKind> {
+        let name = self.ident()?;
+        self.until(&["to"]);
+        self.eat("to");
+        Some(StatementKind::TableProperty {
+            what: "CREATE RULE",
+            name,
+            table: self.name()?,
+        })
+    }
+
+    fn create_type(&mut self) -> Option<StatementKind> {
+        let name = self.name()?;
+        Some(StatementKind::CreateType {
+            name,
+            enumeration: self.at("as enum"),
+        })
+    }
+
+    fn create_statistics(&mut self) -> StatementKind {
+        self.until(&["from"]);
+        self.eat("from");
+        StatementKind::CreateStatistics { table: self.name() }
     }
 
     /// Parses the text after ALTER.
@@ -171,15 +181,8 @@ impl Cursor<'_, '_> {
             }
         }
         if self.eat("schema") {
-            let from = self.ident()?;
-            return if self.eat("rename to") {
-                let to = self.ident()?;
-                Some(StatementKind::RenameSchema { from, to })
-            } else {
-                None
-            };
-        }
-        if self.eat("table") {
+            self.alter_schema()
+        } else if self.eat("table") {
             self.alter_table(AlteredKind::Table)
         } else if self.eat("foreign table") {
             self.alter_table(AlteredKind::ForeignTable)
@@ -207,6 +210,16 @@ impl Cursor<'_, '_> {
         } else {
             None
         }
+    }
+
+    /// Only a rename affects relations.
+    fn alter_schema(&mut self) -> Option<StatementKind> {
+        let from = self.ident()?;
+        if !self.eat("rename to") {
+            return None;
+        }
+        let to = self.ident()?;
+        Some(StatementKind::RenameSchema { from, to })
     }
 
     /// Parses `name ON table`. `what` is the name of the command, such as `DROP POLICY`.

@@ -1,11 +1,17 @@
 //! The only interface to squawk, a third-party PostgreSQL parser that is pinned to an exact version. It was chosen
 //! because it supports most of the grammar of PostgreSQL 19 and tolerates errors.
+//!
+//! This module checks a statement's syntax and returns its tokens. It also accepts two kinds of valid statement that
+//! squawk rejects: those with newer syntax, and those that use certain keywords as names.
+
+mod keyword_names;
 
 use super::first_lookalike;
 use super::newer_syntax::stand_in;
 use super::tokens::{SqlToken, SqlTokenKind};
-use crate::model::{identifier, is_reserved};
+use crate::model::identifier;
 use crate::text::line_breaks;
+use keyword_names::reparse_keywords_as_names;
 use squawk_syntax::{SourceFile, SyntaxKind};
 
 /// The maximum number of tokens passed to the parser. The parser recurses once per nesting level, and each token could
@@ -62,7 +68,8 @@ fn parse_leniently(sql: &str) -> Result<squawk_syntax::Parse<SourceFile>, ParseE
     Err(parse_error(sql, at.min(sql.len()), message))
 }
 
-/// Returns whether `sql` is a valid statement of a kind that the parser does not know yet.
+/// Returns whether `sql` is a valid statement of a kind that the parser does not know yet. `stand_in` rewrites such a
+/// statement in older syntax, which the parser can check.
 fn is_newer_syntax(sql: &str, parse: &squawk_syntax::Parse<SourceFile>) -> bool {
     stand_in(sql, &tokens_of(sql, parse)).is_some_and(|older| SourceFile::parse(&older).errors().is_empty())
 }
@@ -103,74 +110,6 @@ fn merge_uescape<'a>(sql: &'a str, tokens: &mut Vec<SqlToken<'a>>) {
     }
 }
 
-/// The maximum number of keywords per statement that are retried as identifiers.
-const MAX_KEYWORD_RETRIES: usize = 16;
-
-/// Retries a failed parse, treating the word at or before each error as an identifier.
-///
-/// The parser treats some words as keywords that the server accepts as names, as in `exclude boolean` or `WHERE
-/// current`. The placeholder has the same length, so all token offsets stay valid.
-fn reparse_keywords_as_names(sql: &str) -> Option<squawk_syntax::Parse<SourceFile>> {
-    let mut patched = sql.to_owned();
-    for _ in 0..MAX_KEYWORD_RETRIES {
-        let parse = SourceFile::parse(&patched);
-        let Some(error_offset) = first_error_offset(&parse) else {
-            return Some(parse);
-        };
-        patched = mask_keyword_near(&patched, error_offset)?;
-    }
-    None
-}
-
-fn first_error_offset(parse: &squawk_syntax::Parse<SourceFile>) -> Option<usize> {
-    let errors = parse.errors();
-    errors.first().map(|error| usize::from(error.range().start()))
-}
-
-/// Replaces the word at an error, or else the word before it, with a run of `x`. Returns the first result that removes
-/// the error or moves it forward.
-fn mask_keyword_near(sql: &str, error_offset: usize) -> Option<String> {
-    let at = error_offset.min(sql.len());
-    let end_of_previous_word = sql.get(..at)?.trim_end().len();
-    let candidates = [
-        word_at(sql, at),
-        word_at(sql, end_of_previous_word.checked_sub(1)?),
-    ];
-    for (from, to) in candidates.into_iter().flatten() {
-        let word = sql[from..to].to_ascii_lowercase();
-        let is_already_masked = word.bytes().all(|byte| byte == b'x');
-        // The server does not accept a reserved word as a name either.
-        if is_reserved(&word) || is_already_masked {
-            continue;
-        }
-        let masked = format!("{}{}{}", &sql[..from], "x".repeat(to - from), &sql[to..]);
-        if first_error_offset(&SourceFile::parse(&masked)).is_none_or(|next| next > error_offset) {
-            return Some(masked);
-        }
-    }
-    None
-}
-
-/// Returns the byte range of the unquoted word at offset `at`.
-fn word_at(sql: &str, at: usize) -> Option<(usize, usize)> {
-    let is_word = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
-    let bytes = sql.as_bytes();
-    if !bytes.get(at).is_some_and(is_word) {
-        return None;
-    }
-    let from = bytes[..at]
-        .iter()
-        .rposition(|byte| !is_word(byte))
-        .map_or(0, |end| end + 1);
-    let to = bytes[at..]
-        .iter()
-        .position(|byte| !is_word(byte))
-        .map_or(bytes.len(), |end| at + end);
-    let is_quoted_or_number =
-        from > 0 && matches!(bytes[from - 1], b'"' | b'\'' | b'$') || bytes[from].is_ascii_digit();
-    (!is_quoted_or_number && sql.is_char_boundary(from) && sql.is_char_boundary(to)).then_some((from, to))
-}
-
 /// Builds the error for byte offset `at`. It adds a hint if the statement contains a psql variable or a character that
 /// only looks like SQL punctuation or whitespace.
 pub fn parse_error(sql: &str, at: usize, message: &str) -> ParseError {
@@ -205,7 +144,9 @@ fn estimate_token_count(sql: &str) -> usize {
     let mut in_word = false;
     for byte in sql.bytes() {
         let is_word_byte = byte.is_ascii_alphanumeric() || byte == b'_' || byte >= 0x80;
-        if (is_word_byte && !in_word) || (!is_word_byte && !byte.is_ascii_whitespace()) {
+        let starts_word = is_word_byte && !in_word;
+        let is_punctuation = !is_word_byte && !byte.is_ascii_whitespace();
+        if starts_word || is_punctuation {
             count += 1;
         }
         in_word = is_word_byte;
@@ -215,10 +156,9 @@ fn estimate_token_count(sql: &str) -> usize {
 
 /// Returns whether `sql` contains `:name`, `:'name'` or `:"name"`, as opposed to a `::cast`.
 fn has_psql_variable(sql: &str) -> bool {
-    let bytes = sql.as_bytes();
-    bytes.windows(2).enumerate().any(|(at, pair)| {
-        pair[0] == b':'
-            && (pair[1].is_ascii_alphabetic() || matches!(pair[1], b'\'' | b'"' | b'{'))
-            && (at == 0 || bytes[at - 1] != b':')
+    sql.match_indices(':').any(|(at, _)| {
+        let is_cast = sql[..at].ends_with(':');
+        let starts_name = |c: char| c.is_ascii_alphabetic() || matches!(c, '\'' | '"' | '{');
+        !is_cast && sql[at + 1..].starts_with(starts_name)
     })
 }
