@@ -84,16 +84,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         }
         Err(failure) => return Err(failure),
     };
-    let preflight = Preflight::of_agents(&ctx.session)
-        .await
-        .server(format!("{} at {}", plan.source, plan.source_peer))
-        .change(
-            "remove",
-            format!(
-                "nodes {}, with the commits that only they have",
-                plan.lost.join(", ")
-            ),
-        );
+    let preflight = preflight_of(&ctx.session, &plan).await;
     if args.consent.dry_run {
         preflight.print();
         return match ctx.format {
@@ -101,15 +92,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
             Format::Table => describe(&plan).iter().try_for_each(output::one_line),
         };
     }
-    for line in describe(&plan) {
-        eprintln!("{}", limits::one_line(&line));
-    }
-    output::warn_unlogged("the recovery");
-    let question = format!(
-        "The lost nodes ({}) must be off, and must never start with their old state. Accept the loss and continue?",
-        plan.lost.join(", ")
-    );
-    preflight.pass(ctx.format, args.consent, &question, Unattended::Refuse)?;
+    confirm(ctx.format, args.consent, preflight, &plan)?;
     request.plan_id.clone_from(&plan.id);
     let source = session.for_endpoint(plan.source_peer, NO_TIMEOUT);
     let rpc = async |channel| RecoveryClient::new(channel).recover(request.clone()).await;
@@ -118,6 +101,38 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         Err(Failure::Unknown { message, .. }) => Err(unknown(message)),
         Err(failure) => Err(failure),
     }
+}
+
+/// Returns the summary of the changes, which is shown before the confirmation.
+async fn preflight_of(session: &Session, plan: &RecoveryPlan) -> Preflight {
+    Preflight::of_agents(session)
+        .await
+        .server(format!("{} at {}", plan.source, plan.source_peer))
+        .change(
+            "remove",
+            format!(
+                "nodes {}, with the commits that only they have",
+                plan.lost.join(", ")
+            ),
+        )
+}
+
+/// Shows the plan, and fails unless the user accepts the data loss.
+fn confirm(
+    format: Format,
+    consent: Consent,
+    preflight: Preflight,
+    plan: &RecoveryPlan,
+) -> Result<(), Failure> {
+    for line in describe(plan) {
+        eprintln!("{}", limits::one_line(&line));
+    }
+    output::warn_unlogged("the recovery");
+    let question = format!(
+        "The lost nodes ({}) must be off, and must never start with their old state. Accept the loss and continue?",
+        plan.lost.join(", ")
+    );
+    preflight.pass(format, consent, &question, Unattended::Refuse)
 }
 
 fn describe(plan: &RecoveryPlan) -> Vec<String> {
@@ -185,17 +200,15 @@ async fn recovered_cluster(session: &Session, plan: Option<&RecoveryPlan>) -> Op
     (is_done && is_new_cluster).then_some(cluster)
 }
 
-async fn finish(
-    format: Format,
+async fn wait_for_new_cluster(
     session: &Session,
-    plan: Option<RecoveryPlan>,
+    plan: Option<&RecoveryPlan>,
     wait: Duration,
-) -> Result<(), Failure> {
-    eprintln!("waiting for the surviving agents to restart, and for WAL replay");
+) -> Result<Cluster, Failure> {
     let started = Instant::now();
-    let cluster = loop {
-        if let Some(cluster) = recovered_cluster(session, plan.as_ref()).await {
-            break cluster;
+    loop {
+        if let Some(cluster) = recovered_cluster(session, plan).await {
+            return Ok(cluster);
         }
         if started.elapsed() >= wait {
             return Err(unknown(
@@ -203,21 +216,38 @@ async fn finish(
             ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns why the new cluster could not take over its repositories yet.
+async fn repository_errors(session: &Session, cluster: &Cluster) -> Vec<String> {
+    // A witness has no repositories, so ask the primary, which `holder` marks.
+    let session = match cluster.members.iter().find(|member| member.holder) {
+        Some(primary) => session.for_endpoint(primary.peer.clone(), NO_TIMEOUT),
+        None => session.clone(),
     };
-    // A witness has no repositories, so ask the primary.
-    // `holder` marks it.
-    let primary = cluster.members.iter().find(|member| member.holder);
-    let session = primary.map_or_else(
-        || session.clone(),
-        |it| session.for_endpoint(it.peer.clone(), NO_TIMEOUT),
-    );
-    let status = status(&session, Repositories::Check).await;
+    match status(&session, Repositories::Check).await {
+        Ok(status) => status.repository_errors,
+        Err(failure) => vec![failure.message()],
+    }
+}
+
+/// Waits for the recovery that the agents have begun, and prints its outcome.
+async fn finish(
+    format: Format,
+    session: &Session,
+    plan: Option<RecoveryPlan>,
+    wait: Duration,
+) -> Result<(), Failure> {
+    eprintln!("waiting for the surviving agents to restart, and for WAL replay");
+    let cluster = wait_for_new_cluster(session, plan.as_ref(), wait).await?;
+    let repository_errors = repository_errors(session, &cluster).await;
     let outcome = Outcome {
         cluster_id: cluster.cluster_id,
         primary: cluster.holder,
         timeline: cluster.timeline,
         writable: cluster.writable,
-        repository_errors: status.map_or_else(|failure| vec![failure.message()], |it| it.repository_errors),
+        repository_errors,
         plan,
     };
     for error in &outcome.repository_errors {
@@ -236,10 +266,12 @@ fn summary(outcome: &Outcome) -> [String; 2] {
         "node \"{}\" is the primary on timeline {}",
         outcome.primary, outcome.timeline
     );
-    let result = match outcome.writable {
-        true => primary,
-        false if outcome.primary.is_empty() => "the standby cluster has a majority again".to_owned(),
-        false => format!("{primary}, but commits wait for standbys because \"sync_mode\" is strict"),
+    let result = if outcome.writable {
+        primary
+    } else if outcome.primary.is_empty() {
+        "the standby cluster has a majority again".to_owned()
+    } else {
+        format!("{primary}, but commits wait for standbys because \"sync_mode\" is strict")
     };
     let next = "To replace a lost node, run \"pgctl init\" on a survivor, and the command that it prints on an empty machine.";
     [result, next.to_owned()]

@@ -4,6 +4,8 @@
 //! with it, such as its data, indexes and partitions. "Prerequisites" are the objects outside the selection on which it
 //! depends, such as types and schemas.
 
+mod ownership;
+
 use super::toc::{Entry, Section, Toc};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +49,7 @@ impl<'a> Selection<'a> {
     pub fn of(toc: &'a Toc, roots: impl IntoIterator<Item = &'a Entry>) -> Selection<'a> {
         let mut selection = Selection {
             toc,
-            parts: parts(toc),
+            parts: ownership::parts(toc),
             ids: BTreeSet::new(),
             roots: Vec::new(),
         };
@@ -57,15 +59,20 @@ impl<'a> Selection<'a> {
                 .ids
                 .extend(selection.with_parts(root).map(|entry| entry.id));
         }
-        // An `INDEX ATTACH` entry attaches a partition's index to its parent's index. Select it only if both tables are
-        // selected. If the parent index is not restored, ATTACH PARTITION attaches the partition's index.
+        selection.select_index_attachments();
+        selection
+    }
+
+    /// An `INDEX ATTACH` entry attaches a partition's index to its parent's index. It is selected only if both tables
+    /// are. If the parent index is not restored, ATTACH PARTITION attaches the partition's index.
+    fn select_index_attachments(&mut self) {
+        let toc = self.toc;
         for entry in toc.entries.iter().filter(|entry| entry.kind == "INDEX ATTACH") {
-            let mut linked = toc.dependencies(entry).filter(|it| it.is_table()).peekable();
-            if linked.peek().is_some() && linked.all(|table| selection.contains(table)) {
-                selection.ids.insert(entry.id);
+            let tables: Vec<&Entry> = toc.dependencies(entry).filter(|it| it.is_table()).collect();
+            if !tables.is_empty() && tables.iter().all(|table| self.contains(table)) {
+                self.ids.insert(entry.id);
             }
         }
-        selection
     }
 
     /// Returns `root` and, transitively, all its parts.
@@ -115,7 +122,8 @@ impl<'a> Selection<'a> {
         let mut pending: Vec<&Entry> = self.entries().collect();
         while let Some(entry) = pending.pop() {
             for other in self.toc.dependencies(entry).filter(|other| !self.contains(other)) {
-                if needed.insert(other.id, other).is_none() && can_be_created(other) && is_followed(other) {
+                let is_first_visit = needed.insert(other.id, other).is_none();
+                if is_first_visit && can_be_created(other) && is_followed(other) {
                     pending.push(other);
                 }
             }
@@ -171,6 +179,20 @@ impl<'a> Selection<'a> {
 
     /// Warnings about objects that depend on the selection and are not restored with it.
     pub fn not_restored(&self) -> Vec<String> {
+        let mut warnings = self.dependent_warnings();
+        // Large objects are stored outside the tables that refer to them.
+        let with_oids = self.tables().into_iter().filter(|table| has_oid_column(table));
+        warnings.extend(with_oids.map(|table| {
+            format!(
+                "large objects that {} refers to are not restored",
+                table.describe()
+            )
+        }));
+        warnings
+    }
+
+    /// Returns one warning for each unselected object that depends on the selection, directly or not.
+    fn dependent_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         // An entry gets a warning if it depends on one in `affected`, which starts as the selection. Entries in
         // `covered` are skipped, because they are selected or are part of an object that already has a warning.
@@ -198,14 +220,6 @@ impl<'a> Selection<'a> {
                 }
             }
         }
-        // Large objects are stored outside the tables that refer to them.
-        let with_oids = self.tables().into_iter().filter(|table| has_oid_column(table));
-        warnings.extend(with_oids.map(|table| {
-            format!(
-                "large objects that {} refers to are not restored",
-                table.describe()
-            )
-        }));
         warnings
     }
 
@@ -213,11 +227,14 @@ impl<'a> Selection<'a> {
         let (mut before_rows, mut after_rows) = (Vec::new(), Vec::new());
         let (mut attachments, mut trigger_states) = (Vec::new(), Vec::new());
         for entry in self.entries() {
+            if self.attaches_to_unselected_table(entry) {
+                attachments.push(entry);
+                continue;
+            }
             match entry.section {
-                _ if self.attaches_to_unselected_table(entry) => attachments.push(entry),
                 Section::Data => {}
                 Section::PreData => before_rows.push(entry),
-                _ if sets_trigger_state(entry) => trigger_states.push(entry),
+                Section::PostData | Section::None if sets_trigger_state(entry) => trigger_states.push(entry),
                 Section::PostData | Section::None => after_rows.push(entry),
             }
         }
@@ -264,95 +281,4 @@ fn has_oid_column(table: &Entry) -> bool {
     words
         .map(|word| word.trim_end_matches([',', '[', ']']))
         .any(|word| word == "oid" || word.ends_with(".lo"))
-}
-
-/// The relations and domains of an archive, by schema and name.
-struct Names<'a>(BTreeMap<(&'a [u8], &'a [u8]), &'a Entry>);
-
-impl<'a> Names<'a> {
-    fn of(toc: &'a Toc) -> Names<'a> {
-        let named = toc
-            .entries
-            .iter()
-            .filter(|entry| entry.is_relation() || entry.kind == "DOMAIN");
-        let keyed = named.map(|entry| ((entry.schema.as_slice(), entry.name.as_slice()), entry));
-        Names(keyed.collect())
-    }
-
-    /// Finds the relation that has the same schema and name as `entry`.
-    fn same_name(&self, entry: &'a Entry) -> Option<&'a Entry> {
-        self.0
-            .get(&(entry.schema.as_slice(), entry.name.as_slice()))
-            .copied()
-    }
-
-    /// Finds the table of an entry whose name is the table's name, a space and the object's name. A table's name may
-    /// contain spaces too, so this tries each space, and prefers a table on which the entry depends.
-    fn name_prefix(&self, entry: &'a Entry) -> Option<&'a Entry> {
-        let spaces = (0..entry.name.len()).filter(|at| entry.name[*at] == b' ');
-        let candidates =
-            spaces.filter_map(|at| self.0.get(&(entry.schema.as_slice(), &entry.name[..at])).copied());
-        candidates.max_by_key(|table| entry.dependencies.contains(&table.id))
-    }
-}
-
-/// Maps each entry to its parts. A partition or an inheritance child is a part of each of its parents.
-fn parts(toc: &Toc) -> BTreeMap<u32, Vec<&Entry>> {
-    let names = Names::of(toc);
-    let mut parts: BTreeMap<u32, Vec<&Entry>> = BTreeMap::new();
-    for entry in &toc.entries {
-        // This kind of entry has the name of the partition, and depends on its parent.
-        if entry.kind == "TABLE ATTACH" {
-            let partition = names.same_name(entry);
-            for parent in toc.dependencies(entry).filter(|other| other.is_table()) {
-                parts.entry(parent.id).or_default().extend(partition);
-            }
-        }
-        for owner in owners(toc, &names, entry) {
-            parts.entry(owner.id).or_default().push(entry);
-        }
-    }
-    parts
-}
-
-/// Returns the entries of which `entry` is a part. How they are identified depends on its kind.
-fn owners<'a>(toc: &'a Toc, names: &Names<'a>, entry: &'a Entry) -> Vec<&'a Entry> {
-    let mut dependencies = toc.dependencies(entry);
-    match entry.kind.as_str() {
-        "TABLE" | "FOREIGN TABLE" => dependencies.filter(|other| inherits(entry, other)).collect(),
-        "TABLE ATTACH"
-        | "TABLE DATA"
-        | "MATERIALIZED VIEW DATA"
-        | "ROW SECURITY"
-        | "SEQUENCE SET"
-        | "SEQUENCE OWNED BY" => Vec::from_iter(names.same_name(entry)),
-        // The dependencies of these entries can include other tables too.
-        "DEFAULT" | "CONSTRAINT" | "CHECK CONSTRAINT" | "FK CONSTRAINT" | "TRIGGER" | "RULE" | "POLICY" => {
-            Vec::from_iter(names.name_prefix(entry))
-        }
-        // These belong to the first relation on which they depend.
-        "INDEX" | "STATISTICS" | "SEQUENCE" | "PUBLICATION TABLE" => {
-            Vec::from_iter(dependencies.find(|other| other.is_relation()))
-        }
-        // These belong to the object that they describe, which is their first dependency.
-        "COMMENT" | "ACL" | "SECURITY LABEL" | "STATISTICS DATA" => dependencies.take(1).collect(),
-        // Other kinds, such as schemas, types, functions and views, are not part of another entry.
-        _ => Vec::new(),
-    }
-}
-
-/// Returns whether `table` is a child or a partition of `dependency`. A dependency alone is not enough, because a table
-/// also depends on one whose row type it uses. Before version 14, `pg_dump` attaches a partition in the partition's own
-/// entry.
-fn inherits(table: &Entry, dependency: &Entry) -> bool {
-    let name = String::from_utf8_lossy(&dependency.name).replace('"', "\"\"");
-    let inherits_clause = table.definition.split_once("\nINHERITS (").map(|(_, rest)| rest);
-    let mut attach_lines = table
-        .definition
-        .lines()
-        .filter(|line| line.contains(" ATTACH PARTITION "));
-    dependency.is_table()
-        && inherits_clause
-            .or(attach_lines.next())
-            .is_some_and(|text| text.contains(&name))
 }

@@ -1,32 +1,31 @@
 //! `pgctl dump restore`: writes a logical dump from a repository to a file, or loads it into a database.
 //!
-//! A dump is normally streamed into `pg_restore`. For parallel jobs, the directory format or a partial restore, it is
-//! first written to a temporary directory.
+//! A dump holds either one database, for `pg_restore`, or the *global objects*, such as roles, as plain SQL for `psql`.
 //!
-//! A dump whose `database` is empty holds the global objects, such as roles, as plain SQL for `psql`.
+//! Before anything changes, a `Preflight` lists the changes. Its `pass` asks for confirmation if necessary, and ends a
+//! dry run. `Inapplicable` refuses or warns about an option that has no meaning in the given situation.
 
+mod database;
 mod partial;
 
 use super::globals;
-use crate::database_replacement::{LOAD_HINT, Replacement};
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::inapplicable::Inapplicable;
 use crate::load_destination::{Load, Objects};
 use crate::local_node::require_volume;
 use crate::new_file::NewFile;
-use crate::object_replacement::ObjectReplacement;
 use crate::output::{self, Format};
 use crate::pg_tools;
 use crate::preflight::{Consent, Preflight, Unattended};
 use crate::repositories::{OpenedRepository, Repositories, RepositoryArgs, repository_failure};
-use crate::table_restore::{self, Archive, Psql, Report, Rows, Selection};
+use crate::table_restore::{Psql, Report};
 use clap::ArgGroup;
-use repository::{Dump, DumpFormat, Repository, dumps, extract_directory_dump, read_dump};
+use database::DatabaseLoad;
+use repository::{Dump, DumpFormat, Repository, dumps, read_dump};
 use serde::Serialize;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
 
 #[derive(Debug, clap::Args)]
 #[command(group = ArgGroup::new("to").args(["file", "dbname"]).required(true))]
@@ -82,6 +81,14 @@ impl Args {
     fn needs_work_dir(&self, dump: &Dump, jobs: u32) -> bool {
         jobs > 1 || dump.format == DumpFormat::Directory || self.is_partial()
     }
+
+    /// Returns the output file, or else the temporary directory if the load needs one.
+    fn written_path(&self, dump: &Dump) -> Option<&PathBuf> {
+        match &self.file {
+            Some(file) => Some(file),
+            None => self.needs_work_dir(dump, self.jobs).then_some(&self.work_dir),
+        }
+    }
 }
 
 /// The JSON output of the command.
@@ -103,30 +110,17 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let dump = find_dump(&opened, &args.id).await?;
     check_options(globals, args, &dump)?;
     // The volume that receives the output file or the temporary directory must be mounted.
-    let needs_work_dir = args.needs_work_dir(&dump, args.jobs);
-    if let Some(path) = args.file.as_ref().or(needs_work_dir.then_some(&args.work_dir)) {
+    if let Some(path) = args.written_path(&dump) {
         require_volume(&which.config, path)?;
     }
-    if args.clean && args.table.is_empty() && !dump.database.is_empty() {
+    if args.clean && args.table.is_empty() && !is_global(&dump) {
         warn_about_clean(args);
     }
     match (&args.file, &args.dbname) {
-        (Some(file), _) => {
-            let new_file = NewFile::create(file, 0o600)?;
-            // A new file replaces nothing, so `pass` only describes it, or ends a dry run.
-            let consent = Consent {
-                yes: true,
-                ..args.consent
-            };
-            Preflight::of_archives([&opened])
-                .change("write", format!("file {}", file.display()))
-                .pass(format, consent, "", Unattended::Proceed)?;
-            write(&opened.repository, &dump, new_file).await?;
-            report_written(format, &dump, file)
-        }
+        (Some(file), _) => restore_to_file(format, args, &opened, &dump, file).await,
         (None, Some(connection)) => {
             let target = approved_destination(format, args, &which, &opened, &dump, connection)?;
-            if dump.database.is_empty() {
+            if is_global(&dump) {
                 load_globals(&opened.repository, &dump, &target).await?;
                 return report_loaded(format, &dump, Report::default());
             }
@@ -141,6 +135,31 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         }
         (None, None) => Err(Failure::usage("either --file or --connection is required")),
     }
+}
+
+/// Returns whether the dump holds the global objects instead of a database.
+fn is_global(dump: &Dump) -> bool {
+    dump.database.is_empty()
+}
+
+async fn restore_to_file(
+    format: Format,
+    args: &Args,
+    opened: &OpenedRepository,
+    dump: &Dump,
+    file: &Path,
+) -> Result<(), Failure> {
+    let new_file = NewFile::create(file, 0o600)?;
+    // A new file replaces nothing, so `pass` only describes it, or ends a dry run.
+    let consent = Consent {
+        yes: true,
+        ..args.consent
+    };
+    Preflight::of_archives([opened])
+        .change("write", format!("file {}", file.display()))
+        .pass(format, consent, "", Unattended::Proceed)?;
+    write(&opened.repository, dump, new_file).await?;
+    report_written(format, dump, file)
 }
 
 async fn find_dump(opened: &OpenedRepository, id: &str) -> Result<Dump, Failure> {
@@ -160,75 +179,6 @@ fn warn_about_clean(args: &Args) {
     eprintln!("warning: if the dump was taken on a standby, any unlogged tables will be empty");
     if args.jobs > 1 && args.is_partial() {
         eprintln!("warning: --jobs has no effect, because the schema is replaced in one transaction");
-    }
-}
-
-/// The load of a database's dump, after its destination has been approved.
-struct DatabaseLoad<'a> {
-    format: Format,
-    args: &'a Args,
-    repository: &'a Repository,
-    dump: &'a Dump,
-}
-
-impl DatabaseLoad<'_> {
-    async fn run(&self, target: &Psql) -> Result<Report, Failure> {
-        // Selected tables are always loaded in one transaction, which also drops them for `--clean`.
-        if !self.args.table.is_empty() {
-            return self.load_into(target).await;
-        }
-        if !self.args.clean {
-            return self.load_into(target).await.map_err(partial_load_failure);
-        }
-        // For `--clean`, load a new database and exchange it for the old one if possible. Otherwise replace the objects
-        // within the database, in one transaction and therefore with one job.
-        if !self.args.is_partial()
-            && let Some(replacement) = Replacement::begin(target)?
-        {
-            let report = self.load_into(&replacement.new).await?;
-            return replacement.finish().map(|()| report);
-        }
-        let (objects, command) = ObjectReplacement::begin(target)?;
-        let restored = self.run_pg_restore(command, target, 1).await;
-        objects.finish(restored)
-    }
-
-    /// Has `pg_restore` connect to `target` itself.
-    async fn load_into(&self, target: &Psql) -> Result<Report, Failure> {
-        let mut command = target.client("pg_restore");
-        // With `-o json`, standard output must stay valid JSON.
-        if self.format == Format::Json {
-            command.stdout(std::io::stderr());
-        }
-        self.run_pg_restore(command, target, self.args.jobs).await
-    }
-
-    async fn run_pg_restore(
-        &self,
-        mut command: Command,
-        target: &Psql,
-        jobs: u32,
-    ) -> Result<Report, Failure> {
-        command.arg("--exit-on-error");
-        if self.args.needs_work_dir(self.dump, jobs) {
-            command.arg(format!("--jobs={jobs}"));
-            return load_from_work_dir(command, self.repository, self.dump, target, self.args).await;
-        }
-        load(command, self.repository, self.dump).await?;
-        Ok(Report::default())
-    }
-}
-
-/// Adds to the hint that a failed load may have left objects behind. The load cannot be one transaction, because that
-/// could exhaust the server's lock table.
-fn partial_load_failure(failure: Failure) -> Failure {
-    match failure {
-        Failure::Refused { id, message, hint } if id == "local" => Failure::Refused {
-            id,
-            message,
-            hint: format!("The database may be partly loaded; --clean replaces it. {hint}"),
-        },
-        other => other,
     }
 }
 
@@ -262,7 +212,7 @@ fn report_written(format: Format, dump: &Dump, path: &Path) -> Result<(), Failur
         return print_json(dump, Some(path), Report::default());
     }
     let file = output::shell_word(&path.to_string_lossy());
-    let hint = if dump.database.is_empty() {
+    let hint = if is_global(dump) {
         format!("load it with: psql -X -f {file}")
     } else if dump.format == DumpFormat::Directory {
         format!(
@@ -282,97 +232,6 @@ async fn write(repository: &Repository, dump: &Dump, mut file: NewFile) -> Resul
     file.finish()
 }
 
-/// A private temporary directory, which is removed on drop.
-struct WorkDir(PathBuf);
-
-impl WorkDir {
-    fn create_in(dir: &Path, id: &str) -> Result<WorkDir, Failure> {
-        let path = dir.join(format!("pgctl-{id}-{}", std::process::id()));
-        let path = std::path::absolute(&path).unwrap_or(path);
-        let created = os_account::managed::create_dir(&path, 0o700);
-        created.map_err(|error| {
-            Failure::local(format!(
-                "could not create directory \"{}\": {error}; choose another --scratch",
-                path.display()
-            ))
-        })?;
-        Ok(WorkDir(path))
-    }
-
-    /// Writes the dump into this directory, and returns the path to pass to `pg_restore`.
-    async fn fetch(&self, repository: &Repository, dump: &Dump) -> Result<PathBuf, Failure> {
-        if dump.format == DumpFormat::Directory {
-            extract_directory_dump(repository, dump, &self.0)
-                .await
-                .map_err(repository_failure)?;
-            return Ok(self.0.clone());
-        }
-        let path = self.0.join("dump");
-        let mut file = os_account::create(&path)
-            .map_err(|error| Failure::local(format!("could not create the dump's file: {error}")))?;
-        read_dump(repository, dump, |chunk| file.write_all(chunk))
-            .await
-            .map_err(repository_failure)?;
-        Ok(path)
-    }
-
-    /// Reads the table of contents of the dump that was fetched to `source`.
-    fn open_archive(&self, source: &Path, dump: &Dump, pg_restore: PathBuf) -> Result<Archive, Failure> {
-        if dump.format == DumpFormat::Directory {
-            return Archive::in_directory(source, pg_restore);
-        }
-        let file = os_account::open(source)
-            .map_err(|error| Failure::local(format!("could not open the dump: {error}")))?;
-        Archive::in_file(file, pg_restore, &self.0)
-    }
-}
-
-impl Drop for WorkDir {
-    fn drop(&mut self) {
-        if let Err(error) = os_account::managed::remove_dir_all(&self.0) {
-            eprintln!(
-                "could not remove directory \"{}\": {error}; remove it manually",
-                self.0.display()
-            );
-        }
-    }
-}
-
-/// Writes the dump to a temporary directory and loads it from there, because parallel jobs and partial restores need
-/// seekable files.
-async fn load_from_work_dir(
-    mut command: Command,
-    repository: &Repository,
-    dump: &Dump,
-    target: &Psql,
-    args: &Args,
-) -> Result<Report, Failure> {
-    let work = WorkDir::create_in(&args.work_dir, &dump.id)?;
-    let source = work.fetch(repository, dump).await?;
-    let mut report = Report::default();
-    if args.is_partial() {
-        let archive = work.open_archive(&source, dump, program(args, "pg_restore"))?;
-        let selection = Selection::of(
-            &archive.toc,
-            partial::requested_entries(&archive.toc, args, target)?,
-        );
-        // pgctl restores selected tables itself, with the rows from this archive. For selected schemas, it passes a
-        // list of entries to `pg_restore`.
-        if !args.table.is_empty() {
-            return table_restore::load(&archive, selection, Rows::Archive, target, args.clean);
-        }
-        if args.clean {
-            selection.check_replaceable(target, &mut report)?;
-        }
-        for warning in selection.not_restored() {
-            report.warn(warning);
-        }
-        command.arg(archive.use_list(&selection.entries().collect::<Vec<_>>())?);
-    }
-    let exit_status = command.arg(&source).status();
-    check_exit_status(&command, dump, exit_status).map(|()| report)
-}
-
 /// Warns about or refuses the options that do not apply to this dump and destination.
 fn check_options(globals: &Globals, args: &Args, dump: &Dump) -> Result<(), Failure> {
     // Every field is named, so that a new option does not compile until it is considered here.
@@ -390,7 +249,7 @@ fn check_options(globals: &Globals, args: &Args, dump: &Dump) -> Result<(), Fail
         which: _,
     } = args;
     let (has_jobs, has_scratch) = (*jobs > 1, globals.is_typed("work_dir"));
-    if file.is_none() && !dump.database.is_empty() {
+    if file.is_none() && !is_global(dump) {
         Inapplicable("with --table").warn("--jobs", has_jobs && !table.is_empty());
         return Ok(());
     }
@@ -400,10 +259,13 @@ fn check_options(globals: &Globals, args: &Args, dump: &Dump) -> Result<(), Fail
     };
     here.refuse("--table", !table.is_empty())?;
     here.refuse("--schema", !schema.is_empty())?;
-    here.refuse("--clean", *clean && file.is_some())?;
-    // The roles that exist are named, and keep their definitions.
-    here.warn("--clean", *clean);
-    here.warn("--bin-dir", bin_dir.is_some() && file.is_some());
+    if file.is_some() {
+        here.refuse("--clean", *clean)?;
+        here.warn("--bin-dir", bin_dir.is_some());
+    } else {
+        // The roles that exist are named, and keep their definitions.
+        here.warn("--clean", *clean);
+    }
     here.warn("--jobs", has_jobs);
     here.warn("--scratch", has_scratch);
     Ok(())
@@ -428,8 +290,8 @@ fn approved_destination(
         name if patterns.is_empty() => Objects::Database(name),
         name => Objects::Relations(name, patterns),
     };
-    let clean = args.clean && !dump.database.is_empty();
-    if !dump.database.is_empty() {
+    let clean = args.clean && !is_global(dump);
+    if !is_global(dump) {
         pg_tools::check_runs(&program(args, "pg_restore"))?;
     }
     let destination = Load {
@@ -480,46 +342,4 @@ fn program(args: &Args, name: &str) -> PathBuf {
         Some(dir) => dir.join(name),
         None => PathBuf::from(name),
     }
-}
-
-fn check_exit_status(
-    command: &Command,
-    dump: &Dump,
-    exit_status: std::io::Result<ExitStatus>,
-) -> Result<(), Failure> {
-    let program = command.get_program().to_string_lossy();
-    match exit_status {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(Failure::Refused {
-            id: "local".to_owned(),
-            message: format!("{program} failed ({status}): see its output above"),
-            hint: format!(
-                "{LOAD_HINT} If it cannot read the dump, select version {} or later with --bin-dir.",
-                dump.server_version / 10_000
-            ),
-        }),
-        Err(error) => Err(Failure::local(format!(
-            "could not run \"{program}\": {error}; check PATH or use --bin-dir"
-        ))),
-    }
-}
-
-/// Streams the dump into `pg_restore`.
-async fn load(mut command: Command, repository: &Repository, dump: &Dump) -> Result<(), Failure> {
-    let mut child = match command.stdin(Stdio::piped()).spawn() {
-        Ok(child) => child,
-        Err(error) => return check_exit_status(&command, dump, Err(error)),
-    };
-    let mut input = child
-        .stdin
-        .take()
-        .ok_or_else(|| Failure::local("could not open a pipe to the restore program"))?;
-    let streamed = read_dump(repository, dump, |chunk| input.write_all(chunk)).await;
-    drop(input);
-    let exit_status = child.wait();
-    // A failure of the program also makes the writes to its pipe fail, and a damaged dump also makes the program fail.
-    if matches!(streamed, Ok(()) | Err(repository::Error::File { .. })) {
-        check_exit_status(&command, dump, exit_status)?;
-    }
-    streamed.map_err(repository_failure)
 }

@@ -1,26 +1,30 @@
 //! Produces the data directory for `pgctl init --from-repository`: restored, recovered to the target, promoted to an
 //! unused timeline, and shut down cleanly.
 //!
+//! `PlannedCopy` chooses the backup and restores its files. `RestoredCopy`, in this file, runs the recovery. The
+//! *source* is the cluster that made the backup, and the copy is a *clone* if the source keeps running.
+//!
 //! The work is done in a private directory, so no agent can find an unfinished copy. The server accepts no network
 //! connections and runs no background workers meanwhile.
 
-use super::account::{Account, ChosenBy};
-use super::files::FileRestore;
+mod missing_paths;
+mod planned;
+
+pub use missing_paths::{needs_external_path, selects_own_certificate};
+pub use planned::{PlannedCopy, TargetArgs};
+
+use super::account::Account;
 use super::isolation::{append, comment_out};
-use super::planning::{PreparedPlan, plan_restore};
-use super::recovery_config::Purpose;
-use super::request::{TargetOptions, parse_target_time};
-use super::tablespaces;
 use super::temp_server::failure;
 use crate::failure::Failure;
-use crate::repositories::OpenedRepository;
 use crate::server::unexpected_result;
 use agent_core::cluster::ARCHIVE_PARAMETERS;
+use missing_paths::disable_missing_paths;
 use pg_client::{Row, RowError, Rows, Target};
 use pg_conf_files::{Activity, copy_settings};
 use pg_formats::{Lsn, TimelineHistory, TimelineId, overrides_setting};
 use pg_temp_server::{PORT, TempServer};
-use repository::{RecoverySetup, RestorePlan, TablespaceMapping, TablespaceRemap};
+use repository::{RecoverySetup, RestorePlan};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -33,58 +37,6 @@ const RECOVERY_SETTINGS: [&str; 3] = [
     "archive_mode=on",
     "archive_command=",
 ];
-
-/// The options that select the restored state.
-#[derive(Debug, Clone, clap::Args)]
-#[group(requires = "from_repository")]
-pub struct TargetArgs {
-    /// Recovery target time, with a time zone [default: the end of the archive]
-    #[arg(long, value_name = "TIME", conflicts_with_all = ["to_lsn", "to_name", "to_immediate"])]
-    to_time: Option<String>,
-    /// Recovery target LSN
-    #[arg(long, value_name = "LSN", conflicts_with_all = ["to_name", "to_immediate"])]
-    to_lsn: Option<Lsn>,
-    /// Recovery target name, created with pg_create_restore_point
-    #[arg(long, value_name = "NAME", conflicts_with = "to_immediate")]
-    to_name: Option<String>,
-    /// Stop recovery at the end of the backup
-    #[arg(long)]
-    to_immediate: bool,
-    /// Backup to restore, which must have ended before the target [default: the newest such backup]
-    #[arg(long, value_name = "BACKUP")]
-    backup: Option<String>,
-    /// Recovery target timeline [default: the one that contains the target]
-    #[arg(long, value_name = "NUMBER")]
-    timeline: Option<u32>,
-    /// Relocate the tablespace with path or OID OLD to NEW (repeatable)
-    #[arg(long, value_name = "OLD=NEW")]
-    tablespace_map: Vec<TablespaceRemap>,
-}
-
-impl TargetArgs {
-    /// Whether recovery runs to the end of the archive.
-    pub fn is_end(&self) -> bool {
-        self.to_time.is_none()
-            && self.to_lsn.is_none()
-            && self.to_name.is_none()
-            && !self.to_immediate
-            && self.timeline.is_none()
-    }
-
-    /// Returns `--to-time` in microseconds since the Unix epoch.
-    pub fn time(&self) -> Result<Option<i64>, Failure> {
-        self.to_time.as_deref().map(parse_target_time).transpose()
-    }
-}
-
-/// A restore whose backup and WAL have been chosen.
-pub struct PlannedCopy {
-    config: PathBuf,
-    tablespace_map: Vec<TablespaceRemap>,
-    /// Whether the operator has chosen the timeline.
-    has_timeline: bool,
-    planned: PreparedPlan,
-}
 
 /// Restored files that have not been recovered yet.
 pub struct RestoredCopy {
@@ -124,129 +76,6 @@ pub struct Disabled {
     pub parameters: Vec<(String, String)>,
 }
 
-/// Returns whether a parameter names a path that the server needs and that a backup does not contain.
-pub fn needs_external_path(name: &str, value: &str) -> bool {
-    let is_for_tls = name.starts_with("ssl_") && (name.ends_with("_file") || name.ends_with("_dir"));
-    (is_for_tls || matches!(name, "krb_server_keyfile" | "log_directory")) && value.starts_with('/')
-}
-
-/// Returns whether a parameter keeps the agent from supplying the server's certificate. If the operator's certificate or
-/// key is missing, all of these must be removed together.
-pub fn selects_own_certificate(name: &str, value: &str) -> bool {
-    match name {
-        "ssl" => !matches!(value.to_ascii_lowercase().as_str(), "off" | "false" | "no" | "0"),
-        _ => matches!(name, "ssl_cert_file" | "ssl_key_file"),
-    }
-}
-
-impl PlannedCopy {
-    /// Plans the restore. `config` is a file that lists the repository, for a server that runs as the caller.
-    pub async fn new(target: &TargetArgs, source: &OpenedRepository, config: &Path) -> Result<Self, Failure> {
-        let TargetArgs {
-            to_time,
-            to_lsn,
-            to_name,
-            to_immediate,
-            backup,
-            timeline,
-            tablespace_map,
-        } = target.clone();
-        let options = TargetOptions {
-            to_time,
-            to_lsn,
-            to_name,
-            to_immediate,
-            backup,
-            timeline,
-            ..TargetOptions::default()
-        };
-        let sources = super::incarnation::Sources {
-            first: source.clone(),
-            others: Vec::new(),
-        };
-        let planned = plan_restore(&options.into_target()?, &sources, None).await?;
-        Ok(PlannedCopy {
-            config: config.to_owned(),
-            tablespace_map,
-            has_timeline: timeline.is_some(),
-            planned,
-        })
-    }
-
-    /// Shows that a working directory may be overwritten and deleted.
-    const WORK_DIR_MARKER: &'static str = "created-by-pgctl";
-
-    pub fn major_version(&self) -> u32 {
-        self.planned.entry.server_version / 10_000
-    }
-
-    /// Returns the timeline that recovery follows, unless the operator has chosen it.
-    pub fn default_timeline(&self) -> Option<TimelineId> {
-        (!self.has_timeline).then_some(self.planned.plan.timeline)
-    }
-
-    pub fn describe(&self) -> Vec<String> {
-        self.planned.describe()
-    }
-
-    /// Checks that the files can be restored into `work_dir/data`. Returns the tablespace locations.
-    pub fn check(&self, work_dir: &Path) -> Result<Vec<TablespaceMapping>, Failure> {
-        pg_temp_server::check_socket_dir(work_dir).map_err(failed("use the data directory's path"))?;
-        let has_files = std::fs::read_dir(work_dir).is_ok_and(|mut it| it.next().is_some());
-        if has_files && !work_dir.join(Self::WORK_DIR_MARKER).exists() {
-            return Err(Failure::local(format!(
-                "cannot restore into directory \"{}\": it has files that this command did not create; move it away",
-                work_dir.display()
-            )));
-        }
-        let server = TempServer::in_dir(work_dir);
-        let mappings = tablespaces::map_locations(&self.tablespace_map, &self.planned)?;
-        tablespaces::check(
-            server.data_dir(),
-            has_earlier_attempt(&server),
-            &self.tablespace_map,
-            &self.planned,
-            &mappings,
-        )?;
-        Ok(mappings)
-    }
-
-    /// Restores the files into `work_dir/data`, reusing those of an interrupted attempt.
-    pub async fn restore(self, work_dir: &Path) -> Result<RestoredCopy, Failure> {
-        let account = Account::resolve(None, None)?;
-        let mappings = self.check(work_dir)?;
-        match &account {
-            Some(account) => account.provide_dir(work_dir, ChosenBy::User)?,
-            None => std::fs::create_dir_all(work_dir).map_err(failed("create the working directory"))?,
-        }
-        let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-        os_account::set_permissions(work_dir, private).map_err(failed("protect the working directory"))?;
-        os_account::write(work_dir.join(Self::WORK_DIR_MARKER), "")
-            .map_err(failed("mark the working directory"))?;
-        let server = TempServer::in_dir(work_dir);
-        tablespaces::describe(&mappings).for_each(|line| eprintln!("{line}"));
-        let restore = FileRestore {
-            config: &self.config,
-            planned: &self.planned,
-            mappings: &mappings,
-            account: account.as_ref(),
-            purpose: Purpose::Node { socket_dir: work_dir },
-            delta: has_earlier_attempt(&server),
-        };
-        restore.run(server.data_dir()).await?;
-        Ok(RestoredCopy {
-            work_dir: work_dir.to_owned(),
-            server,
-            account,
-            plan: self.planned.plan,
-        })
-    }
-}
-
-fn has_earlier_attempt(server: &TempServer) -> bool {
-    server.data_dir().join("global/pg_control").exists()
-}
-
 impl RestoredCopy {
     pub fn data_dir(&self) -> &Path {
         self.server.data_dir()
@@ -271,9 +100,7 @@ impl RestoredCopy {
         };
         self.server.recover(postgres).await.map_err(failure)?;
         self.check_reached(&login, options.highest_timeline).await?;
-        let parameters = self
-            .disable_missing_paths(&login, options.lacks_certificate)
-            .await?;
+        let parameters = disable_missing_paths(&login, self.data_dir(), options.lacks_certificate).await?;
         let subscriptions = if options.is_clone {
             detach_subscriptions(&login).await?
         } else {
@@ -326,39 +153,6 @@ impl RestoredCopy {
                 .map_err(failed("write postgresql.conf"))?;
         }
         Ok(())
-    }
-
-    /// Comments out the operator's lines that name a missing certificate or directory, with which the server would not
-    /// start. The agent then supplies its own.
-    async fn disable_missing_paths(
-        &self,
-        login: &Target,
-        lacks_certificate: bool,
-    ) -> Result<Vec<(String, String)>, Failure> {
-        let rows = query(login, FILE_SETTINGS_SQL).await?;
-        let mut own_lines = rows.read(FileSetting::from_row).map_err(unexpected_result)?;
-        own_lines.retain(|line| {
-            Path::new(&line.file).starts_with(self.data_dir()) && !line.file.ends_with("/pgctl.conf")
-        });
-        // Only the last line for a parameter takes effect.
-        let effective: BTreeMap<_, _> = own_lines.iter().map(|line| (&line.name, line)).collect();
-        let lacks_certificate = lacks_certificate
-            || effective
-                .values()
-                .any(|line| line.names_missing_path() && line.selects_certificate());
-        let mut disabled = Vec::new();
-        for line in &own_lines {
-            let setting = (line.name.clone(), line.value.clone());
-            let is_missing = line.names_missing_path();
-            if is_missing || (lacks_certificate && line.selects_certificate()) {
-                comment_out(Path::new(&line.file), |found| *found == setting)
-                    .map_err(failed("edit a configuration file"))?;
-            }
-            if is_missing && effective[&line.name].value == line.value {
-                disabled.push(setting);
-            }
-        }
-        Ok(disabled)
     }
 
     /// Disables the selected parameters in `postgresql.auto.conf`, which overrides all other files.
@@ -452,35 +246,6 @@ impl Reached {
             last_commit: row.get("last_commit")?,
             end: row.get("end_lsn")?,
         })
-    }
-}
-
-/// A row that only reports an error has NULLs.
-const FILE_SETTINGS_SQL: &str = "SELECT lower(name) AS name, setting, sourcefile FROM pg_file_settings \
-    WHERE (name, setting, sourcefile) IS NOT NULL";
-
-/// A line of a configuration file, as the server has read it.
-struct FileSetting {
-    name: String,
-    value: String,
-    file: String,
-}
-
-impl FileSetting {
-    fn from_row(row: &Row) -> Result<FileSetting, RowError> {
-        Ok(FileSetting {
-            name: row.get("name")?,
-            value: row.get("setting")?,
-            file: row.get("sourcefile")?,
-        })
-    }
-
-    fn names_missing_path(&self) -> bool {
-        needs_external_path(&self.name, &self.value) && !Path::new(&self.value).exists()
-    }
-
-    fn selects_certificate(&self) -> bool {
-        selects_own_certificate(&self.name, &self.value)
     }
 }
 

@@ -1,11 +1,15 @@
 //! `node.toml`, the agent's configuration file, as `pgctl init` and `pgctl join` load, change and write it.
+//!
+//! Changes are made in memory. `install` writes them to a *draft*, has the agent check it, and renames it into place.
+//! A node's *peer address* is the one at which the other agents reach it. A *witness* is a node without a server.
 
 mod given_options;
+mod membership;
 mod new_node;
 
 use super::{NodeOptions, private_file, repositories, service, setup_error, volumes};
 use crate::failure::Failure;
-use crate::local_node::{self, is_listening};
+use crate::local_node;
 use crate::member_fields::MemberFields;
 use crate::new_file::NewFile;
 use agent_core::cluster::MemberKind;
@@ -47,30 +51,6 @@ fn has_only_generated_comments(text: &str, document: &Document) -> bool {
     let count_hashes = |text: &str| text.matches('#').count();
     let body = text.strip_prefix(HEADER);
     body.is_some_and(|body| count_hashes(body) == count_hashes(&document.table().to_string()))
-}
-
-/// Fails if a member has the same name at another peer address, or another name at the same address.
-fn check_no_conflicting_member(cluster: &Cluster, name: &str, peer: &str) -> Result<(), Failure> {
-    match cluster
-        .members
-        .iter()
-        .find(|member| (member.name == name) != (member.peer == peer))
-    {
-        None => Ok(()),
-        Some(other) => Err(setup_error(
-            format!(
-                "the cluster already has node \"{}\" at {}",
-                other.name, other.peer
-            ),
-            "Choose another --name, or first remove that node with \"pgctl member remove\".",
-        )),
-    }
-}
-
-/// The agent writes `identity.json` when it becomes a member, and `removed` when it learns of its removal. `is_listed`
-/// tells whether the cluster has a member of this node's name.
-fn is_of_former_member(state_dir: &Path, is_listed: bool) -> bool {
-    state_dir.join("removed").exists() || (!is_listed && state_dir.join("identity.json").exists())
 }
 
 fn member_entry(name: &str, peer: &str, witness: bool) -> Table {
@@ -135,7 +115,7 @@ impl NodeFile {
         lines.filter_map(Value::as_str).collect()
     }
 
-    /// Makes the file's `pg_hba.conf` entries the first ones of the cluster setting, so that they have one home.
+    /// Makes the file's `pg_hba.conf` entries the first ones of the cluster setting, so that they are in one place.
     pub(super) fn move_hba_entries(&mut self, settings: &mut BTreeMap<String, String>) {
         let own = self.hba_lines().into_iter().filter(|line| !line.starts_with('#'));
         let entries = Vec::from_iter(own.map(str::to_owned).chain(settings.remove(HBA))).join("\n");
@@ -234,45 +214,6 @@ impl NodeFile {
     /// The system identifier of an existing database.
     pub(super) fn system_id(&self) -> Option<u64> {
         crate::pg_tools::system_id(Path::new(self.document.text("postgres.data_dir")?))
-    }
-
-    /// Fails if the node is set up for another cluster, has the state of a former member, or conflicts with a member.
-    pub(super) fn check_belongs_to(&self, cluster: &Cluster) -> Result<(), Failure> {
-        let (name, peer, configured_cluster) =
-            (self.name()?, self.peer()?, self.required("cluster", "name")?);
-        let is_listed = cluster.members.iter().any(|member| member.name == name);
-        let is_first_node = self
-            .get("cluster.members")
-            .and_then(Value::as_array)
-            .is_some_and(|it| it.len() == 1);
-        let state_dir = Path::new(self.required("node", "state_dir")?);
-        let has_state = std::fs::read_dir(state_dir).is_ok_and(|mut it| it.next().is_some());
-        // A node that has started as a first node but is not a member has its own cluster, even if the name is the
-        // same.
-        let has_own_cluster = is_first_node && has_state && !is_listed;
-        if configured_cluster != cluster.name || has_own_cluster {
-            let message =
-                format!("this node is already set up for another cluster, named \"{configured_cluster}\"");
-            return Err(setup_error(message, UNDO_HINT));
-        }
-        // The agent would keep its old identity, which the cluster never accepts again.
-        if is_of_former_member(state_dir, is_listed) {
-            return Err(setup_error(
-                format!(
-                    "state directory \"{}\" belongs to a node that is no longer a member",
-                    state_dir.display()
-                ),
-                UNDO_HINT,
-            ));
-        }
-        // Every agent creates its lock before it listens.
-        if !is_listed && !state_dir.join("agent.lock").exists() && is_listening(peer) {
-            return Err(setup_error(
-                format!("an agent whose state directory is gone, or another program, listens on {peer}"),
-                "Run \"sudo systemctl stop pgctl-agent\", and repeat the command.",
-            ));
-        }
-        check_no_conflicting_member(cluster, name, peer)
     }
 
     pub(super) fn path(&self) -> &Path {

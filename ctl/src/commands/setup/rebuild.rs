@@ -9,27 +9,22 @@
 //! cluster gets, and lists the others as `Omission`s.
 
 mod configuration;
+mod recovery;
 pub(super) mod selection;
 mod source;
 
 use super::node_file::NodeFile;
 use super::wait::{POLL, STALL_TIMEOUT};
-use super::{
-    InitArgs, NodeOptions, initial_state_file, network, previous_settings, private_file, setup_error,
-};
-use crate::commands::restore::isolation;
-use crate::commands::restore::recovered_copy::{
-    Disabled, PlannedCopy, RecoveryOptions, RestoredCopy, TargetArgs, selects_own_certificate,
-};
+use super::{InitArgs, NodeOptions, initial_state_file, network, private_file, setup_error};
+use crate::commands::restore::recovered_copy::{PlannedCopy, TargetArgs};
 use crate::failure::Failure;
 use crate::new_file::{NewDirectories, NewFile};
 use crate::output::Format;
 use crate::preflight::{Consent, Preflight, Unattended};
 use agent_core::cluster::{ClusterRecord, InitialState, SyncMode};
 use configuration::Configuration;
-use pg_conf_files::{Activity, PRELOADED, copy_settings};
 use repository::{IncarnationKey, Repository, TablespaceMapping, latest_record};
-use selection::{Mode, Omission, Selection, assigned_parameter};
+use selection::{Mode, Omission, Selection};
 use serde::{Deserialize, Serialize};
 use source::Source;
 use std::path::{Path, PathBuf};
@@ -132,8 +127,11 @@ impl RebuildArgs {
 /// The result of a rebuild.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Rebuilt {
+    /// Identifies the command that made the rebuild. See `RebuildArgs::request`.
     request: String,
+    /// The IDs of earlier clusters, whose records in the repository do not prove the takeover.
     former_cluster_ids: Vec<String>,
+    /// The path of `SOURCE_KEYS_FILE`, if it was written.
     source_keys: Option<PathBuf>,
     /// Whether commits wait until a standby has joined.
     pub needs_standby: bool,
@@ -210,7 +208,7 @@ async fn rebuild(format: Format, args: &InitArgs, location: &str) -> Result<(Nod
     confirm(format, &args.rebuild, &source, &data_dir, &tablespaces)?;
 
     let copy = planned.restore(&work_dir).await?;
-    recover(args, &source, copy, &mut configuration).await?;
+    recovery::recover(args, &source, copy, &mut configuration).await?;
     // The restore takes long, and an old node may have come back meanwhile.
     if args.rebuild.probes_old_addresses() {
         source.check_no_node_responds().await?;
@@ -271,114 +269,6 @@ fn confirm(
         )
         .changes("take over", replaces.then(|| format!("archive {archive}")))
         .pass(format, args.consent(), &question, Unattended::Refuse)
-}
-
-/// Recovers the restored files with the new cluster's parameters.
-async fn recover(
-    args: &InitArgs,
-    source: &Source,
-    copy: RestoredCopy,
-    configuration: &mut Configuration,
-) -> Result<(), Failure> {
-    let Configuration { file, selection, .. } = configuration;
-    if source.record().is_none() {
-        use_settings_of_backup(&args.rebuild, copy.data_dir(), file, selection)?;
-    }
-    let assigned = args.rebuild.set.iter();
-    let mut changed = Vec::from_iter(assigned.filter_map(|(key, _)| assigned_parameter(key)));
-    if args.rebuild.clone {
-        let turned_off = turn_off_jobs(copy.data_dir(), &changed, file, selection);
-        changed.extend(turned_off);
-    }
-    let options = RecoveryOptions {
-        bin_dir: Path::new(file.required("postgres", "bin_dir")?),
-        superuser: file.required("postgres", "superuser").unwrap_or("postgres"),
-        parameters: selection.parameters(),
-        changed,
-        highest_timeline: configuration.highest_timeline,
-        is_clone: args.rebuild.clone,
-        lacks_certificate: selection.lacks_certificate,
-    };
-    let hint = "Fix the cause, or change a parameter with --set postgres.NAME=VALUE. Repeating the command reuses the \
-                restored files.";
-    let disabled = copy
-        .recover(&options)
-        .await
-        .map_err(|failure| setup_error(failure.message(), hint))?;
-    apply_disabled(disabled, file, selection);
-    selection.omit(
-        "replication slots, rows of unlogged tables, and edits of PostgreSQL's own files since the backup",
-        "backups and WAL do not contain them",
-    );
-    Ok(())
-}
-
-/// Takes the settings from the restored files, for a repository that has no cluster record.
-fn use_settings_of_backup(
-    args: &RebuildArgs,
-    data_dir: &Path,
-    file: &mut NodeFile,
-    selection: &mut Selection,
-) -> Result<(), Failure> {
-    let previous = previous_settings::read(data_dir)?;
-    if let Some(superuser) = previous.superuser {
-        file.set("postgres.superuser", superuser.into());
-    }
-    if file.get("postgres.hba").is_none() {
-        file.set("postgres.hba", vec![crate::local_node::NO_HBA_ENTRY].into());
-    }
-    selection.add_settings(previous.settings, &|path| Path::new(path).exists());
-    args.apply_overrides(selection)?;
-    selection.omit(
-        "schedules, other settings of pgctl, tags, revocations, hooks, poolers and virtual IPs",
-        "the repository has no record of them; PostgreSQL's parameters and pg_hba.conf are those of the backup",
-    );
-    Ok(())
-}
-
-/// Turns off a clone's background jobs, and returns the names of the parameters that do so. Of the parameters that the
-/// operator has `assigned`, it overrides only the preloaded libraries.
-fn turn_off_jobs(
-    data_dir: &Path,
-    assigned: &[String],
-    file: &mut NodeFile,
-    selection: &mut Selection,
-) -> Vec<String> {
-    let mut original = isolation::original_settings(data_dir);
-    original.extend(selection.parameters());
-    // `RestoredCopy::recover` disables a clone's subscriptions one by one, and its archiving.
-    let mut jobs = copy_settings(&original);
-    jobs.retain(|it| it.activity == Activity::Jobs);
-    jobs.retain(|it| it.name == PRELOADED || !assigned.iter().any(|name| name == it.name));
-    update_node_parameters(file, selection.turn_off(&jobs, &original));
-    jobs.iter().map(|it| it.name.to_owned()).collect()
-}
-
-/// Adapts the configuration to what the recovery has disabled, and lists that as not restored.
-fn apply_disabled(disabled: Disabled, file: &mut NodeFile, selection: &mut Selection) {
-    for (name, path) in disabled.parameters {
-        selection.lacks_certificate |= selects_own_certificate(&name, &path);
-        selection.omit(
-            format!("{name} in PostgreSQL's own files"),
-            format!("\"{path}\" is not on this machine"),
-        );
-    }
-    update_node_parameters(file, selection.fall_back_to_cluster_certificate());
-    for name in disabled.subscriptions {
-        selection.omit(
-            format!("subscription \"{name}\""),
-            "it is disabled, because its slot belongs to the source",
-        );
-    }
-}
-
-/// Replaces `postgres.parameters` in the node's file, if the selection has `changed` them.
-fn update_node_parameters(file: &mut NodeFile, changed: Option<&serde_json::Value>) {
-    if let Some(changed) = changed
-        && let Ok(parameters) = toml::Value::try_from(changed)
-    {
-        file.set("postgres.parameters", parameters);
-    }
 }
 
 /// Writes the state files, and makes all new files permanent. `node.toml` comes last, because it marks the node as set
@@ -471,17 +361,19 @@ impl Rebuilt {
         };
         let incarnation =
             IncarnationKey::from_parts(file.required("cluster", "name")?, &system_id.to_string());
-        let read = async || {
-            latest_record(&Repository::open(&config).await.ok()?, &incarnation)
-                .await
-                .ok()?
+        let is_taken_over = async || {
+            let Ok(repository) = Repository::open(&config).await else {
+                return false;
+            };
+            let Ok(latest) = latest_record(&repository, &incarnation).await else {
+                return false;
+            };
+            latest
                 .record
+                .is_some_and(|record| !self.former_cluster_ids.contains(&record.cluster_id))
         };
         let started = Instant::now();
-        while read()
-            .await
-            .is_none_or(|record| self.former_cluster_ids.contains(&record.cluster_id))
-        {
+        while !is_taken_over().await {
             if started.elapsed() > STALL_TIMEOUT {
                 let message = format!(
                     "the primary is running, but has not written to repository \"{}\"",

@@ -18,34 +18,41 @@ use std::collections::BTreeSet;
 const OTHER_HISTORY: &str = "other-history";
 const PUBLISHED_TABLE: &str = "published-table";
 
-/// The states that stop the command, most serious first, each with a description and a hint.
-const PROBLEMS: [(State, &str, &str); 5] = [
-    (
-        State::Dirty,
-        "migrations were started but not completed",
-        "Complete the file manually and use --mark-applied, or revert it manually and use --mark-pending.",
-    ),
-    (
-        State::Edited,
-        "files differ from those that were applied under their versions",
-        "If the directory belongs to another application, give it its own version table with --table. Otherwise \
+/// A state of migration files that stops the command.
+struct Problem {
+    state: State,
+    description: &'static str,
+    hint: &'static str,
+}
+
+/// The states that stop the command, most serious first.
+const PROBLEMS: [Problem; 5] = [
+    Problem {
+        state: State::Dirty,
+        description: "migrations were started but not completed",
+        hint: "Complete the file manually and use --mark-applied, or revert it manually and use --mark-pending.",
+    },
+    Problem {
+        state: State::Edited,
+        description: "files differ from those that were applied under their versions",
+        hint: "If the directory belongs to another application, give it its own version table with --table. Otherwise \
          restore the file and put the change in a new one, or accept the edit without running it with --mark-applied.",
-    ),
-    (
-        State::Missing,
-        "applied migrations are missing from the directory",
-        "Check the directory, the database and --table. If the files were removed on purpose, use --allow missing.",
-    ),
-    (
-        State::Repeated,
-        "pending files have run before, according to pgctl.migrations",
-        "Check --tool and --table. Record the files with --baseline, or run them again with --allow repeated.",
-    ),
-    (
-        State::OutOfOrder,
-        "pending files precede an applied migration",
-        "Give the files later versions, or use --allow out-of-order.",
-    ),
+    },
+    Problem {
+        state: State::Missing,
+        description: "applied migrations are missing from the directory",
+        hint: "Check the directory, the database and --table. If the files were removed on purpose, use --allow missing.",
+    },
+    Problem {
+        state: State::Repeated,
+        description: "pending files have run before, according to pgctl.migrations",
+        hint: "Check --tool and --table. Record the files with --baseline, or run them again with --allow repeated.",
+    },
+    Problem {
+        state: State::OutOfOrder,
+        description: "pending files precede an applied migration",
+        hint: "Give the files later versions, or use --allow out-of-order.",
+    },
 ];
 
 #[derive(Debug, thiserror::Error)]
@@ -173,8 +180,12 @@ pub fn check_schema(
     records: &Records,
     tables: &BTreeSet<String>,
 ) -> Result<(), Failure> {
-    let (schema, _) = ddl::migrate::split_name(&series.name);
-    let default = records.default_schema();
+    check_table_is_not_shared(args, series, records)?;
+    check_table_is_in_target_schema(args, series, records, tables)
+}
+
+/// Fails if one version table would record the files of several schemas.
+fn check_table_is_not_shared(args: &Args, series: &Series, records: &Records) -> Result<(), Failure> {
     // Drizzle's default table is in a schema of its own, whatever the search path.
     let has_shared_table = series.tool == Tool::Drizzle && args.table.is_none();
     if has_shared_table && records.other_schema(args.search_path.as_ref()).is_some() {
@@ -185,6 +196,18 @@ pub fn check_schema(
             "Give each schema its own version table with --table.",
         );
     }
+    Ok(())
+}
+
+/// Fails if `--table` names another schema than the default one, which the files would change.
+fn check_table_is_in_target_schema(
+    args: &Args,
+    series: &Series,
+    records: &Records,
+    tables: &BTreeSet<String>,
+) -> Result<(), Failure> {
+    let (schema, _) = ddl::migrate::split_name(&series.name);
+    let default = records.default_schema();
     // Only a schema in --table can separate the version table from the files' objects. --search-path settles where
     // those go.
     let table_has_schema = args
@@ -214,7 +237,12 @@ pub fn check_schema(
 
 /// Fails if a file is in one of the states of `PROBLEMS` that is not allowed.
 pub fn check_states(statuses: &[Status], is_allowed: impl Fn(State) -> bool) -> Result<(), Failure> {
-    for (state, description, hint) in PROBLEMS {
+    for Problem {
+        state,
+        description,
+        hint,
+    } in PROBLEMS
+    {
         let affected = statuses.iter().filter(|status| status.state == state);
         let names: Vec<&str> = affected
             .map(|status| status.file.as_deref().unwrap_or(&status.version))

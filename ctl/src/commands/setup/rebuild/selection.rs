@@ -4,13 +4,17 @@
 //! the *shared keys*: those of `node.toml` that are the same on all nodes. An *objection* is the reason to omit one of
 //! them.
 //!
+//! A PostgreSQL parameter can be set in two places: as the cluster setting `postgres.parameters.NAME`, and in the shared
+//! key `postgres.parameters`, which takes precedence.
+//!
 //! A shared key is restored only if it is known to be safe: a new key is listed until it is handled here.
+
+mod parameters;
 
 use super::super::repositories;
 use crate::commands::restore::recovered_copy::{needs_external_path, selects_own_certificate};
 use agent_core::cluster::{ARCHIVE_PARAMETERS, ClusterRecord, InitialState, Settings};
 use agent_core::shared_config::{SharedConfig, SharedValue, is_server_key};
-use pg_conf_files::CopySetting;
 use redact::has_placeholder;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -54,9 +58,25 @@ pub struct Machine<'a> {
     pub is_in_subnet: &'a dyn Fn(&str) -> bool,
 }
 
+impl Machine<'_> {
+    /// Returns whether an interface is in the subnet of each address in a list.
+    fn has_subnets_of(&self, addresses: &Value) -> bool {
+        let addresses = addresses.as_array().into_iter().flatten();
+        addresses.filter_map(Value::as_str).all(self.is_in_subnet)
+    }
+
+    /// Returns a file that a shared key names, and that is neither in the record nor on this machine.
+    fn first_missing_file<'s>(&self, shared: &'s SharedValue) -> Option<&'s str> {
+        let mut files = shared.files.iter();
+        let (path, _) = files.find(|(path, content)| content.is_none() && !(self.has_file)(path))?;
+        Some(path.as_str())
+    }
+}
+
 /// The configuration of the new cluster.
 pub struct Selection {
     mode: Mode,
+    /// The state with which the cluster starts: its settings, tags and credentials.
     pub initial: InitialState,
     /// The shared keys, except the repositories.
     pub config: SharedConfig,
@@ -128,102 +148,6 @@ impl Selection {
         }
     }
 
-    /// Applies `--set KEY=VALUE`, and validates the resulting settings.
-    pub fn apply_overrides(&mut self, overrides: &[(String, String)]) -> Result<(), OverrideError> {
-        let mut settings = Settings::default();
-        for (key, value) in &self.initial.state.settings {
-            settings.assign(key, value)?;
-        }
-        for (key, value) in overrides {
-            settings.assign(key, value)?;
-            // A parameter in `node.toml` would take precedence.
-            if let Some(name) = assigned_parameter(key)
-                && let Some(Value::Object(parameters)) =
-                    self.config.get_mut(PARAMETERS).map(|it| &mut it.value)
-            {
-                parameters.retain(|other, _| !other.eq_ignore_ascii_case(&name));
-            }
-        }
-        settings.validate()?;
-        self.initial.state.settings = settings.to_map();
-        Ok(())
-    }
-
-    /// Turns off activities of a copy, such as its scheduled jobs, by making cluster settings of `settings`. Lists the
-    /// commands that bring back the `original` values. Returns `postgres.parameters` of `node.toml` if the caller must
-    /// store them again.
-    pub fn turn_off(
-        &mut self,
-        settings: &[CopySetting],
-        original: &BTreeMap<String, String>,
-    ) -> Option<&Value> {
-        for same_activity in settings.chunk_by(|a, b| a.activity == b.activity) {
-            let commands = same_activity
-                .iter()
-                .map(|it| command_to_restore(it.name, original));
-            let commands = Vec::from_iter(commands).join(" && ");
-            self.omit(
-                same_activity[0].activity.name(),
-                format!(
-                    "{CLONE}; if it replaces the source, run: {commands} && sudo pgctl restart --pending"
-                ),
-            );
-        }
-        let assignments = settings
-            .iter()
-            .map(|it| (format!("{PARAMETERS}.{}", it.name), it.value.clone()));
-        self.initial.state.settings.extend(assignments);
-        // A parameter in `node.toml` would take precedence.
-        let of_node = &mut self.config.get_mut(PARAMETERS)?.value;
-        let is_turned_off = |name: &str| settings.iter().any(|it| name.eq_ignore_ascii_case(it.name));
-        of_node.as_object_mut()?.retain(|name, _| !is_turned_off(name));
-        if settings.is_empty() {
-            return None;
-        }
-        Some(&*of_node)
-    }
-
-    /// Removes the remaining TLS parameters if the certificate or its key is missing, so that the agent supplies both.
-    /// Returns the changed `postgres.parameters` of `node.toml`.
-    pub fn fall_back_to_cluster_certificate(&mut self) -> Option<&Value> {
-        if !self.lacks_certificate {
-            return None;
-        }
-        let parameters = self.parameters();
-        let settings = &mut self.initial.state.settings;
-        if parameters.contains_key("ssl_cert_file") && parameters.contains_key("ssl_key_file") {
-            // These replace the missing files, but `ssl` has been removed from the server's own configuration.
-            settings
-                .entry(format!("{PARAMETERS}.ssl"))
-                .or_insert_with(|| "on".to_owned());
-            return None;
-        }
-        settings.retain(|key, value| {
-            !parameter_name(key).is_some_and(|name| selects_own_certificate(name, value))
-        });
-        let of_node = &mut self.config.get_mut(PARAMETERS)?.value;
-        of_node
-            .as_object_mut()?
-            .retain(|name, value| !selects_own_certificate(&name.to_ascii_lowercase(), &text(value)));
-        Some(of_node)
-    }
-
-    /// Returns the PostgreSQL parameters that the new cluster will have.
-    pub fn parameters(&self) -> BTreeMap<String, String> {
-        let settings = self.initial.state.settings.iter();
-        let of_cluster =
-            settings.filter_map(|(key, value)| Some((parameter_name(key)?.to_owned(), value.clone())));
-        let of_node = self
-            .config
-            .get(PARAMETERS)
-            .and_then(|it| it.value.as_object())
-            .into_iter()
-            .flatten();
-        of_cluster
-            .chain(of_node.map(|(name, value)| (name.to_ascii_lowercase(), text(value))))
-            .collect()
-    }
-
     /// Returns why a shared key must not be restored.
     fn objection(
         &self,
@@ -232,16 +156,7 @@ impl Selection {
         is_authenticated: bool,
         machine: &Machine<'_>,
     ) -> Option<String> {
-        let mut addresses = shared
-            .value
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str);
-        let missing = shared
-            .files
-            .iter()
-            .find(|(path, file)| file.is_none() && !(machine.has_file)(path));
+        let missing = machine.first_missing_file(shared);
         // An unencrypted repository stores a placeholder instead of each secret.
         let lacks_secret = has_placeholder(&shared.value.to_string());
         // The parts of PostgreSQL's own configuration that remain after `filter_server_value` are safe in every mode.
@@ -255,13 +170,13 @@ impl Selection {
         let reason = match key {
             "fencing.devices" => OLD_MACHINES,
             _ if lacks_secret => NO_SECRETS,
-            "address.primary" if addresses.all(machine.is_in_subnet) => return None,
+            "address.primary" if machine.has_subnets_of(&shared.value) => return None,
             "address.primary" => "no interface of this machine is in its subnet",
             _ if !is_authenticated => {
                 "root would use it, and an unencrypted repository cannot prove who wrote it"
             }
             "hooks.run" | "poolers.pgbouncer" | "postgres.environment_file" => {
-                return missing.map(|(path, _)| missing_file(path));
+                return missing.map(missing_file);
             }
             _ => "this version of pgctl does not know the key",
         };
@@ -367,9 +282,10 @@ impl Selection {
         if let Some(own) = all.get_mut(node_name) {
             for tag in STANDBY_TAGS {
                 // Only priority 0 keeps a node from being the primary.
-                let is_harmless =
-                    tag == "failover_priority" && own.get(tag).is_some_and(|value| value != "0");
-                if !is_harmless && let Some(value) = own.remove(tag) {
+                if tag == "failover_priority" && own.get(tag).is_some_and(|value| value != "0") {
+                    continue;
+                }
+                if let Some(value) = own.remove(tag) {
                     self.omit(
                         format!("tag {tag}={value} of node \"{node_name}\""),
                         "this node becomes the primary",
@@ -399,17 +315,6 @@ fn is_empty_list(value: &Value) -> bool {
 pub fn assigned_parameter(key: &str) -> Option<String> {
     let name = parameter_name(key).or(key.strip_prefix("postgres."));
     name.map(str::to_ascii_lowercase)
-}
-
-/// Returns the command that gives the parameter `name` its `original` value.
-fn command_to_restore(name: &str, original: &BTreeMap<String, String>) -> String {
-    match original.get(name) {
-        Some(value) => format!(
-            "sudo pgctl config set postgres.{name}={}",
-            crate::output::shell_word(value)
-        ),
-        None => format!("sudo pgctl config unset postgres.{name}"),
-    }
 }
 
 /// Returns each node's tags by node name. Those set in the cluster override those of its `node.toml`.
