@@ -1,28 +1,28 @@
-//! Copies an incarnation (the backups and WAL of one cluster name and system identifier) between repositories. Each
-//! object that the destination lacks is read, verified, and written under the destination's own encryption keys.
+//! Copies an incarnation (the backups and WAL of one cluster name and system identifier) between repositories.
 //!
-//! Objects are copied in this order:
-//! * History files and the records of expired and discarded WAL, so that gaps can be distinguished from intentional
-//!   deletions.
-//! * For each full backup, newest first: the WAL since its start, the backup, then its incremental backups. The newest
-//!   backup thus becomes restorable first.
-//! * Within a backup: the content, the pins (which exempt it from retention), then the metadata. A partial copy thus
-//!   never counts as a backup, and retention never sees a backup without its pins.
+//! `copy` finds what the destination lacks, the submodule `order` arranges that into steps, and `Copier` runs the
+//! steps. The submodule `object` transfers each object. A `key` is an object's path.
+//!
+//! A backup's content is copied first, then its pins (which exempt it from retention), and then its metadata. A partial
+//! copy thus never counts as a backup, and retention never sees a backup without its pins.
 //!
 //! An interrupted copy can be repeated, and skips the objects already copied. Data keys, retention markers, quarantined
 //! objects and ownership records are specific to each repository and are not copied.
+
+mod object;
+mod order;
 
 use crate::backup::backup_metadata::{BackupMetadata, readable_backups};
 use crate::backup::finish_backup::publish_metadata;
 use crate::cluster_record::copy_record;
 use crate::dump::Dump;
 use crate::error::{Error, Refusal};
-use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::ListedObject;
-use crate::wal::wal_name::Segment;
 use futures::StreamExt;
+use object::CopyRoute;
+use order::{CopyStep, plan_steps};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,6 +94,11 @@ pub async fn copy(
         .iter()
         .map(|listed| (listed.key.as_str(), listed.bytes))
         .collect();
+    let total_bytes: u64 = steps
+        .iter()
+        .flat_map(|step| step.keys(incarnation))
+        .filter_map(|key| sizes.get(key.as_str()).copied())
+        .sum();
     let mut copier = Copier {
         route: CopyRoute {
             from,
@@ -101,18 +106,14 @@ pub async fn copy(
             existing: &existing,
         },
         incarnation,
-        total_bytes: steps
-            .iter()
-            .flat_map(|step| step.keys(incarnation))
-            .map(|key| sizes.get(key.as_str()).unwrap_or(&0))
-            .sum(),
+        total_bytes,
         sizes,
         progress,
-        copied: report,
+        report,
     };
     copy_record(from, to, incarnation).await?;
     copier.run(&steps).await?;
-    Ok(copier.copied)
+    Ok(copier.report)
 }
 
 /// Fails early if the source's repository key is missing or wrong. It tests that by decrypting one of the data keys,
@@ -159,114 +160,6 @@ async fn dumps_to_copy(
     Ok(dumps)
 }
 
-/// One step of a copy. Steps run sequentially.
-#[derive(Debug)]
-enum CopyStep<'a> {
-    /// Objects that are independent of each other.
-    Objects(Vec<&'a ListedObject>),
-    Backup(&'a BackupMetadata),
-    Dump(&'a Dump),
-}
-
-impl CopyStep<'_> {
-    /// Returns the keys of the objects that count toward this step's progress.
-    fn keys(&self, incarnation: &IncarnationKey) -> Vec<String> {
-        match self {
-            CopyStep::Objects(objects) => objects.iter().map(|listed| listed.key.clone()).collect(),
-            CopyStep::Backup(entry) => {
-                let mut keys: Vec<String> = entry.object_keys(incarnation);
-                // `objects` omits the manifest of a backup without a block index (`blocks`).
-                keys.extend(entry.blocks.is_none().then(|| incarnation.manifest(&entry.id)));
-                keys
-            }
-            CopyStep::Dump(dump) => (0..dump.parts.len())
-                .map(|number| incarnation.dump_part(&dump.id, number))
-                .collect(),
-        }
-    }
-}
-
-/// Arranges the work in the order that the module comment describes. `missing` lists the objects that the destination
-/// lacks.
-fn plan_steps<'a>(
-    incarnation: &IncarnationKey,
-    missing: &[&'a ListedObject],
-    backups: &'a [BackupMetadata],
-    dumps: &'a [Dump],
-) -> Vec<CopyStep<'a>> {
-    let missing_under = |dir: String| {
-        let dir = format!("{dir}/");
-        let found = missing.iter().filter(move |listed| listed.key.starts_with(&dir));
-        found.copied().collect::<Vec<&'a ListedObject>>()
-    };
-    // First come the history files, backup labels, partial segments, records of deleted WAL and restore drill results.
-    let first_dirs = [
-        incarnation.histories(),
-        incarnation.labels(),
-        incarnation.partials(),
-        incarnation.expired(),
-        incarnation.discarded(),
-        incarnation.drills(),
-    ];
-    let mut steps = vec![CopyStep::Objects(
-        first_dirs.into_iter().flat_map(missing_under).collect(),
-    )];
-    // Each chain (a full backup and its incremental backups) is preceded by the remaining WAL since its start.
-    let mut wal = missing_under(incarnation.wal());
-    for chain in chains_newest_first(backups) {
-        let Some(full) = chain.first() else { continue };
-        let segment_bytes = full.segment_bytes.max(1);
-        let first_segment =
-            Segment::numbered(full.timeline, full.start.0 / segment_bytes, segment_bytes).to_string();
-        let (since_start, before_start) = wal
-            .into_iter()
-            .partition(|listed| segment_position(&listed.key) >= segment_position(&first_segment));
-        wal = before_start;
-        steps.push(CopyStep::Objects(since_start));
-        steps.extend(chain.into_iter().map(CopyStep::Backup));
-    }
-    // Then come the WAL before the oldest backup and the WAL of diverged servers, and finally the dumps.
-    wal.extend(missing_under(incarnation.diverged_dir()));
-    steps.push(CopyStep::Objects(wal));
-    steps.extend(dumps.iter().map(CopyStep::Dump));
-    steps
-}
-
-/// Returns a segment's name without its timeline, which sorts by WAL position.
-fn segment_position(key: &str) -> &str {
-    let name = key.rsplit('/').next().unwrap_or_default();
-    // The first eight hexadecimal digits are the timeline.
-    name.get(8..).unwrap_or_default()
-}
-
-/// Groups each full backup with its incremental backups, newest chain first. Within a chain, the oldest backup comes
-/// first, because each depends on its predecessors.
-fn chains_newest_first(backups: &[BackupMetadata]) -> Vec<Vec<&BackupMetadata>> {
-    let mut chains: BTreeMap<(i64, &str), Vec<&BackupMetadata>> = BTreeMap::new();
-    for backup in backups {
-        let start = chain_start(backups, backup);
-        let chain = chains.entry((start.ended_ms, &start.id)).or_default();
-        chain.push(backup);
-    }
-    chains.into_values().rev().collect()
-}
-
-/// Returns the oldest ancestor of `backup` among `backups`, or `backup` itself.
-fn chain_start<'a>(backups: &'a [BackupMetadata], backup: &'a BackupMetadata) -> &'a BackupMetadata {
-    let mut start = backup;
-    // The bound guards against a cycle.
-    for _ in backups {
-        match backups
-            .iter()
-            .find(|other| Some(&other.id) == start.parent.as_ref())
-        {
-            Some(parent) => start = parent,
-            None => break,
-        }
-    }
-    start
-}
-
 /// Returns whether an error affects only one object, so that the copy can continue.
 fn is_object_error(error: &Error) -> bool {
     // A missing object was deleted by retention after the listing.
@@ -286,77 +179,6 @@ impl CopyReport {
     }
 }
 
-/// The source and destination of a copy.
-#[derive(Clone, Copy)]
-struct CopyRoute<'a> {
-    from: &'a Repository,
-    to: &'a Repository,
-    /// The keys that the destination had when the copy began.
-    existing: &'a BTreeSet<String>,
-}
-
-impl CopyRoute<'_> {
-    /// Copies one object and verifies that it was stored. `writer` is a handle of the destination that encrypts with
-    /// the appropriate data key. If `expected_hash` is given, the content must have that hash.
-    async fn copy_object(
-        self,
-        writer: &Repository,
-        key: &str,
-        expected_hash: Option<&str>,
-    ) -> Result<(), Error> {
-        // Skip an object that an interrupted copy has already written correctly.
-        let exists = self.existing.contains(key);
-        if exists
-            && let Some(expected_hash) = expected_hash
-            && writer
-                .header(key)
-                .await
-                .is_ok_and(|header| header.hash == expected_hash)
-        {
-            return Ok(());
-        }
-        let (header, content) = self.from.read(key).await?;
-        if expected_hash.is_some_and(|expected_hash| header.hash != expected_hash) {
-            return Err(self.from.damaged(key, "hash does not match the backup metadata"));
-        }
-        let writer = match header.kind {
-            // Markers and pins are never encrypted.
-            Kind::Mark | Kind::Pin => self.to,
-            _ => writer,
-        };
-        // The copy keeps the source's header fields, including `about`, its descriptive key-value pairs.
-        let (kind, name, hash) = (header.kind, header.name, header.hash);
-        if exists {
-            // Overwriting is safe: the backup has no metadata in the destination, so no reader has used this object.
-            writer
-                .replace_object(key, kind, &name, header.about, content)
-                .await?;
-        } else {
-            let known_hash = Some(hash.clone());
-            writer
-                .create_hashed(key.to_owned(), kind, &name, header.about, content, known_hash)
-                .await?;
-        }
-        self.verify_write(writer, key, &hash).await
-    }
-
-    async fn verify_write(self, writer: &Repository, key: &str, hash: &str) -> Result<(), Error> {
-        match writer.header(key).await {
-            Ok(existing) if existing.hash == hash => Ok(()),
-            Ok(_) => {
-                let why = format!(
-                    "content differs from repository \"{}\"; determine which copy is correct",
-                    self.from.name()
-                );
-                Err(self.to.damaged(key, why))
-            }
-            // The destination acknowledged the write, but does not have the object.
-            Err(error) if error.is_missing() => Err(self.to.lost_write_error(key)),
-            Err(error) => Err(error),
-        }
-    }
-}
-
 /// Runs the steps of a copy and builds its report.
 struct Copier<'a, P> {
     route: CopyRoute<'a>,
@@ -365,7 +187,7 @@ struct Copier<'a, P> {
     sizes: BTreeMap<&'a str, u64>,
     total_bytes: u64,
     progress: P,
-    copied: CopyReport,
+    report: CopyReport,
 }
 
 impl<P: FnMut(u64, u64)> Copier<'_, P> {
@@ -388,9 +210,9 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
 
     /// Counts the object `key` as copied, and calls the `progress` callback.
     fn report_progress(&mut self, key: &str) {
-        self.copied.objects += 1;
-        self.copied.stored_bytes += self.sizes.get(key).unwrap_or(&0);
-        (self.progress)(self.copied.stored_bytes, self.total_bytes);
+        self.report.objects += 1;
+        self.report.stored_bytes += self.sizes.get(key).unwrap_or(&0);
+        (self.progress)(self.report.stored_bytes, self.total_bytes);
     }
 
     async fn copy_objects(&mut self, writer: &Repository, objects: &[&ListedObject]) -> Result<(), Error> {
@@ -405,7 +227,7 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
             match result {
                 Ok(()) => self.report_progress(&key),
                 Err(error) if error.is_missing() => {}
-                Err(error) if is_object_error(&error) => self.copied.skip(&key, error),
+                Err(error) if is_object_error(&error) => self.report.skip(&key, error),
                 Err(error) => return Err(error),
             }
         }
@@ -417,10 +239,10 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
         let key = incarnation.backup(id);
         if let Some(parent) = &backup.parent
             && !route.existing.contains(&incarnation.backup(parent))
-            && !self.copied.backups.contains(parent)
+            && !self.report.backups.contains(parent)
         {
             let why = format!("parent backup \"{parent}\" is missing");
-            self.copied.skip(&key, why);
+            self.report.skip(&key, why);
             return Ok(());
         }
         let encrypting_writer = route.to.with_new_data_key(incarnation, id).await?;
@@ -440,9 +262,9 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
         }
         // This writes the metadata, and returns false if retention is deleting the backup in the destination.
         if publish_metadata(&encrypting_writer, incarnation, backup).await? {
-            self.copied.backups.push(id.clone());
+            self.report.backups.push(id.clone());
         } else {
-            self.copied.skip(
+            self.report.skip(
                 &key,
                 "retention is deleting the remains of an earlier copy; repeat the copy",
             );
@@ -476,7 +298,7 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
         let content = part_keys_and_hashes(&dump.parts, |number| incarnation.dump_part(id, number));
         if self.copy_content(&writer, &key, content).await? {
             route.copy_object(&writer, &key, None).await?;
-            self.copied.dumps.push(id.clone());
+            self.report.dumps.push(id.clone());
         }
         Ok(())
     }
@@ -499,7 +321,7 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
             match result {
                 Ok(()) => self.report_progress(&key),
                 Err(error) if is_object_error(&error) => {
-                    self.copied.skip(metadata_key, error);
+                    self.report.skip(metadata_key, error);
                     return Ok(false);
                 }
                 Err(error) => return Err(error),

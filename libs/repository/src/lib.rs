@@ -90,7 +90,7 @@ pub use repository::Repository;
 pub use restore::delta_restore::is_interrupted;
 pub use restore::pause_check::check_pause;
 pub use restore::plan_error::PlanError;
-pub use restore::planner::{WindowTimes, plan_restore, plan_with_unarchived_wal};
+pub use restore::planner::{plan_restore, plan_with_unarchived_wal};
 pub use restore::recovery::{ForkSegment, RecoveryPlan};
 pub use restore::recovery_reader::{RecoveryFile, RecoveryReader};
 pub use restore::recovery_setup::RecoverySetup;
@@ -103,6 +103,7 @@ pub use restore::tablespaces::{
     required_space, restored_sizes,
 };
 pub use restore::timeline_choice::{Ambiguous, TimelineNote};
+pub use restore::window_times::WindowTimes;
 pub use restore::{Destination, RestoreStats, restore, restore_into};
 pub use retention::expiry::single_backup::{
     DeletionPlan, Obstacle, RunningWork, delete_backup, plan_deletion,

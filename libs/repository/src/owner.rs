@@ -2,6 +2,14 @@
 //!
 //! A restored copy has the same system identifier as its source, and may be bootstrapped under the same cluster name.
 //! It must not archive into the source's incarnation.
+//!
+//! Owner records are numbered from 1 and never overwritten. The highest number names the current owner.
+//!
+//! | Operation | Effect |
+//! |---|---|
+//! | `claim` | Creates record 1 if there is no record. Otherwise fails unless the claimant is the current owner. |
+//! | `take_over` | Creates the next record, for a new owner. |
+//! | `Repository::owned_by` | Claims, and returns a handle that stops writing once the next record exists. |
 
 use crate::error::{Error, Refusal};
 use crate::format::envelope::Kind;
@@ -11,7 +19,6 @@ use crate::retention::succession::successors;
 use crate::store::CreateOutcome;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
 /// A pgctl cluster that archives into an incarnation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +27,16 @@ pub struct Owner {
     pub cluster_id: String,
     /// When the ownership began, in Unix milliseconds.
     pub at_ms: i64,
+}
+
+const FIRST_RECORD: u64 = 1;
+
+/// The ownership under which a repository handle writes.
+#[derive(Debug, Clone)]
+pub(crate) struct Claim {
+    incarnation: IncarnationKey,
+    /// The number of the owner record that names the writer's cluster.
+    record_number: u64,
 }
 
 /// Returns the current owner of an incarnation, with the number of its record.
@@ -69,16 +86,16 @@ pub async fn claim(
                 ),
             });
         }
-        return check_owner(repository, incarnation, claimant, &found);
+        return require_same_cluster(repository, incarnation, claimant, &found);
     }
     // Records are created only if absent, so one of several concurrent claimants wins. The others read who did.
-    if write_owner(repository, incarnation, 1, claimant).await? == CreateOutcome::New {
+    if write_owner(repository, incarnation, FIRST_RECORD, claimant).await? == CreateOutcome::New {
         return Ok(());
     }
     match owner(repository, incarnation).await? {
-        Some((_, found)) => check_owner(repository, incarnation, claimant, &found),
+        Some((_, found)) => require_same_cluster(repository, incarnation, claimant, &found),
         None => Err(repository.damaged(
-            &incarnation.owner(1),
+            &incarnation.owner(FIRST_RECORD),
             "object is missing after a successful write",
         )),
     }
@@ -120,10 +137,13 @@ impl Repository {
     ) -> Result<Repository, Error> {
         claim(self, incarnation, claimant).await?;
         let found = owner(self, incarnation).await?;
-        let (number, found) = found.ok_or_else(|| self.lost_write_error(&incarnation.owner(1)))?;
-        check_owner(self, incarnation, claimant, &found)?;
+        let (number, found) = found.ok_or_else(|| self.lost_write_error(&incarnation.owner(FIRST_RECORD)))?;
+        require_same_cluster(self, incarnation, claimant, &found)?;
         let mut owned = self.clone();
-        owned.claimed = Some((incarnation.clone(), number));
+        owned.claimed = Some(Claim {
+            incarnation: incarnation.clone(),
+            record_number: number,
+        });
         Ok(owned)
     }
 
@@ -132,22 +152,25 @@ impl Repository {
     /// # Errors
     /// Fails if the store is unavailable or was replaced, or another cluster has taken the incarnation over.
     pub async fn check_still_owned(&self) -> Result<(), Error> {
-        // An object counts as missing only in the right repository.
-        match self.missing_error("").await {
-            Error::Missing { .. } => self.check_owner().await,
-            error => Err(error),
-        }
+        // The absence of a newer record proves nothing on a wrong or unmounted store.
+        self.check_same_repository().await?;
+        self.check_not_taken_over().await
     }
 
     /// Fails if the claimed incarnation has a newer owner record.
-    pub(crate) async fn check_owner(&self) -> Result<(), Error> {
-        let Some((incarnation, number)) = &self.claimed else {
+    pub(crate) async fn check_not_taken_over(&self) -> Result<(), Error> {
+        let Some(Claim {
+            incarnation,
+            record_number,
+        }) = &self.claimed
+        else {
             return Ok(());
         };
-        if self.store.get(&incarnation.owner(number + 1)).await?.is_none() {
+        let next_record = incarnation.owner(record_number + 1);
+        if self.store.get(&next_record).await?.is_none() {
             return Ok(());
         }
-        self.rejected.store(true, Ordering::Relaxed);
+        self.remember_write_rejection();
         Err(Error::WrongRepository {
             repository: self.name().to_owned(),
             why: format!(
@@ -174,14 +197,15 @@ pub async fn take_over(
     {
         return Ok(false);
     }
-    let number = last.map_or(0, |(number, _)| number) + 1;
+    let number = last.map_or(FIRST_RECORD, |(number, _)| number + 1);
     match write_owner(repository, incarnation, number, new_owner).await? {
         CreateOutcome::New => Ok(true),
         CreateOutcome::Exists => Err(Error::refused(incarnation, Refusal::ConcurrentTakeover)),
     }
 }
 
-fn check_owner(
+/// Fails unless `found`, the current owner, is the cluster `claimant`.
+fn require_same_cluster(
     repository: &Repository,
     incarnation: &IncarnationKey,
     claimant: &Owner,

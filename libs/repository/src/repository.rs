@@ -1,4 +1,5 @@
-//! An open repository: reads and writes verified objects, and manages the data keys under which they are encrypted.
+//! An open repository: reads and writes verified objects. The submodule `open` creates the handle, and `data_keys`
+//! manages the keys under which objects are encrypted.
 //!
 //! An object is a header followed by its content, which may be compressed and encrypted. The header records the
 //! object's `kind`, its `name` and informational fields (`about`).
@@ -14,20 +15,20 @@
 //! its ID.
 
 mod cache;
+mod data_keys;
 mod marker;
+mod open;
 #[cfg(test)]
 mod test_support;
 
-use crate::config::RepositoryConfig;
-use crate::error::{EncodeError, Error, KeyError};
-use crate::format::cipher::{Secret, random_name};
+use crate::error::{EncodeError, Error};
+use crate::format::cipher::Secret;
 use crate::format::envelope::{self, Encoding, HEADER_MAX, Header, Kind};
-use crate::format::keys::{self, WrappedKey};
 use crate::format::layout::{IncarnationKey, MARKER};
+use crate::owner::Claim;
 use crate::store::{CreateOutcome, ListedObject, Store};
 use bytes::Bytes;
 use futures::StreamExt;
-use marker::{check_conditional_writes, initialize};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -70,129 +71,13 @@ pub struct Repository {
     /// The cache of decrypted data keys, by name.
     data_keys: Arc<Mutex<BTreeMap<String, Secret>>>,
     pub(crate) cache: Arc<cache::MetadataCache>,
-    /// The incarnation (cluster name and system identifier) that this writer has claimed, and the number of its owner
-    /// record.
-    pub(crate) claimed: Option<(IncarnationKey, u64)>,
+    /// Set if this handle may write only while its cluster owns an incarnation. See `crate::owner`.
+    pub(crate) claimed: Option<Claim>,
     /// Set once a check has found that this writer may no longer write. See `Repository::was_rejected`.
     pub(crate) rejected: Arc<AtomicBool>,
 }
 
 impl Repository {
-    /// Opens an existing repository for reading.
-    ///
-    /// # Errors
-    /// Fails if the repository does not exist, has a newer format, or its key is unavailable.
-    pub async fn open(config: &RepositoryConfig) -> Result<Repository, Error> {
-        let store = Store::connect(config).await?;
-        let marker = read_marker(&store).await?.ok_or_else(|| Error::WrongRepository {
-            repository: config.name.clone(),
-            why: format!(
-                "\"{MARKER}\" does not exist: the repository is not initialized, or its location is wrong \
-                 (see \"pgctl repo adopt\")"
-            ),
-        })?;
-        Repository::from_marker(config, store, marker).await
-    }
-
-    /// Returns whether the location holds a repository.
-    ///
-    /// # Errors
-    /// Fails if the location cannot be read, or its volume is not mounted.
-    pub async fn is_initialized(config: &RepositoryConfig) -> Result<bool, Error> {
-        if let Some(path) = &config.path {
-            mounts::require_mounted(path).map_err(|error| Error::WrongRepository {
-                repository: config.name.clone(),
-                why: error.to_string(),
-            })?;
-        }
-        Ok(read_marker(&Store::connect(config).await?).await?.is_some())
-    }
-
-    /// Opens a repository for writing. Initializes it if it is new, and checks that the store supports
-    /// create-if-absent. `known_id` is the ID that the caller last saw. The ID may differ only if an operator has
-    /// declared that repository lost.
-    ///
-    /// # Errors
-    /// Fails like [`Repository::open`], if the ID does not match `known_id`, or if the store overwrites existing
-    /// objects.
-    pub async fn open_to_write(
-        config: &RepositoryConfig,
-        known_id: Option<&str>,
-    ) -> Result<Repository, Error> {
-        let patient = Store::connect(config).await?;
-        let store = patient.with_retry_time(crate::store::retry::BRIEF_RETRY_TIME);
-        let wrong_repository = |why: String| Error::WrongRepository {
-            repository: config.name.clone(),
-            why,
-        };
-        let marker = match read_marker(&store).await? {
-            Some(marker) => marker,
-            None => match known_id {
-                Some(known_id) => {
-                    return Err(wrong_repository(format!(
-                        "\"{MARKER}\" is missing: check that the volume is mounted. If the other files \
-                         still exist, run \"pgctl repo adopt --repository {0} --id {known_id}\". If all data \
-                         is permanently lost, run \"pgctl repo adopt --lost --repository {0}\".",
-                        config.name
-                    )));
-                }
-                None => initialize(&store, config).await?,
-            },
-        };
-        if let Some(known_id) = known_id
-            && known_id != marker.id
-            && !marker.in_place_of.iter().any(|lost| lost == known_id)
-        {
-            return Err(wrong_repository(format!(
-                "repository ID {} differs from the previously used ID {known_id}. Reconnect the previous \
-                 repository, or configure this one under another name. To replace a permanently lost \
-                 repository, run: pgctl repo adopt --lost --repository {}",
-                marker.id, config.name
-            )));
-        }
-        check_conditional_writes(&store).await?;
-        let repository = Repository::from_marker(config, patient, marker).await?;
-        // The ballast is reserved disk space that can be freed when the volume is full.
-        repository.refill_ballast().await;
-        Ok(repository)
-    }
-
-    async fn from_marker(
-        config: &RepositoryConfig,
-        store: Store,
-        marker: RepositoryMarker,
-    ) -> Result<Repository, Error> {
-        let repository = config.name.clone();
-        if marker.format != FORMAT {
-            let why = format!(
-                "unsupported repository format {} (this version supports format {FORMAT}); upgrade pgctl",
-                marker.format
-            );
-            return Err(Error::WrongRepository { repository, why });
-        }
-        let repository_key = keys::load_repository_key(config)
-            .await
-            .map_err(|why| Error::Key { repository, why })?;
-        Ok(Repository {
-            store,
-            encoding: Encoding {
-                codec: config.compression,
-                level: config.compression_level,
-                key: None,
-            },
-            accepted_unencrypted: repository_key
-                .as_ref()
-                .map(|_| config.accept_unencrypted.as_slice().into()),
-            repository_key,
-            id: marker.id.into(),
-            replaces: marker.in_place_of.into(),
-            data_keys: Arc::default(),
-            cache: Arc::default(),
-            claimed: None,
-            rejected: Arc::default(),
-        })
-    }
-
     /// Returns the repository's configured name.
     #[must_use]
     pub fn name(&self) -> &str {
@@ -242,59 +127,6 @@ impl Repository {
 
     pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<ListedObject>, Error> {
         self.store.list(prefix).await
-    }
-
-    /// Creates a data key whose name starts with `name`, and returns a handle whose [`Repository::create`] encrypts
-    /// with it. Fails without the current repository key. In an unencrypted repository, no key is created.
-    pub(crate) async fn with_new_data_key(
-        &self,
-        incarnation: &IncarnationKey,
-        name: &str,
-    ) -> Result<Repository, Error> {
-        Box::pin(self.record_key(incarnation)).await?;
-        let Some(wrapping_key) = &self.repository_key else {
-            return Ok(self.clone());
-        };
-        let fail = |why: EncodeError| Error::key(self.name(), why);
-        let data_key = Secret::random().ok_or_else(|| fail(EncodeError::Random))?;
-        let name = format!(
-            "{name}-{}",
-            random_name().ok_or_else(|| fail(EncodeError::Random))?
-        );
-        let json = keys::wrap(wrapping_key, &data_key, &name).map_err(fail)?;
-        self.create(incarnation.key(&name), Kind::Key, &name, BTreeMap::new(), json)
-            .await?;
-        let mut writer = self.clone();
-        writer.encoding.key = Some((name, data_key));
-        Ok(writer)
-    }
-
-    /// Checks that the store still holds the repository that was opened, and that this handle's data key exists,
-    /// without which its objects are unreadable. Rewrites a missing or damaged data key, so that nothing is lost, and
-    /// returns whether it did.
-    ///
-    /// # Errors
-    /// Fails with [`Error::WrongRepository`] if the repository was emptied, replaced or taken over, with
-    /// [`Error::KeyRejected`], or if the store does not respond.
-    pub async fn ensure_data_key(&self, incarnation: &IncarnationKey) -> Result<bool, Error> {
-        match read_marker(&self.store).await? {
-            Some(marker) if marker.id == *self.id => {}
-            _ => return Err(self.wrong_repository_error()),
-        }
-        tokio::try_join!(self.check_owner(), self.check_current_key(incarnation))?;
-        let (Some(wrapping_key), Some((name, data_key))) = (&self.repository_key, &self.encoding.key) else {
-            return Ok(false);
-        };
-        let key_path = incarnation.key(name);
-        match self.header(&key_path).await {
-            Ok(_) => return Ok(false),
-            Err(Error::Missing { .. } | Error::Damaged { .. }) => {}
-            Err(error) => return Err(error),
-        }
-        let json = keys::wrap(wrapping_key, data_key, name).map_err(|why| Error::key(self.name(), why))?;
-        self.replace_object(&key_path, Kind::Key, name, BTreeMap::new(), json)
-            .await?;
-        Ok(true)
     }
 
     /// Durably creates an object, unless the key already exists. Returns the outcome and the encoded size.
@@ -491,66 +323,34 @@ impl Repository {
 
     /// Deletes an object. Succeeds if it does not exist.
     pub(crate) async fn delete(&self, key: &str) -> Result<(), Error> {
-        self.check_owner().await?;
+        self.check_not_taken_over().await?;
         self.cache.backups.remove(key);
         self.store.delete(key).await
-    }
-
-    /// Returns the decrypted data key `name`, which the object `object_key` is encrypted with.
-    pub(crate) async fn data_key(&self, object_key: &str, name: &str) -> Result<Secret, Error> {
-        let cached = self.data_keys.lock().get(name).cloned();
-        if let Some(key) = cached {
-            return Ok(key);
-        }
-        let fail = |why: KeyError| Error::key(self.name(), why);
-        let wrapping_key = self.repository_key.as_ref().ok_or_else(|| {
-            fail(KeyError::NotConfigured {
-                object: object_key.to_owned(),
-            })
-        })?;
-        let incarnation = IncarnationKey::from_object_key(object_key).ok_or_else(|| {
-            fail(KeyError::NoIncarnation {
-                object: object_key.to_owned(),
-            })
-        })?;
-        let key = incarnation.key(name);
-        let object = self
-            .store
-            .get(&key)
-            .await?
-            .ok_or_else(|| fail(KeyError::DataKeyMissing(key.clone())))?;
-        let (_, json) = envelope::open(&object, None).map_err(|why| self.damaged(&key, why))?;
-        let wrapped: WrappedKey =
-            serde_json::from_slice(&json).map_err(|error| self.damaged(&key, error.to_string()))?;
-        let secret = wrapping_key.unwrap_key(&wrapped.wrapped, name).ok_or_else(|| {
-            fail(KeyError::WrongKey {
-                key: key.clone(),
-                by: wrapped.by.clone(),
-                configured: wrapping_key.id(),
-            })
-        })?;
-        self.data_keys.lock().insert(name.to_owned(), secret.clone());
-        Ok(secret)
     }
 
     /// Returns the error for an object that was not found. A store whose mount or bucket is gone reports every object
     /// as missing, so this checks the repository marker first.
     pub(crate) async fn missing_error(&self, key: &str) -> Error {
-        match read_marker(&self.store).await {
-            Ok(Some(marker)) if marker.id == *self.id => Error::Missing {
+        match self.check_same_repository().await {
+            Ok(()) => Error::Missing {
                 repository: self.name().to_owned(),
                 key: key.to_owned(),
             },
-            Ok(_) => self.wrong_repository_error(),
+
             Err(error) => error,
         }
     }
 
-    fn wrong_repository_error(&self) -> Error {
-        Error::WrongRepository {
+    /// Fails unless the store still has the marker of the repository that was opened.
+    pub(crate) async fn check_same_repository(&self) -> Result<(), Error> {
+        let marker = read_marker(&self.store).await?;
+        if marker.is_some_and(|marker| marker.id == *self.id) {
+            return Ok(());
+        }
+        Err(Error::WrongRepository {
             repository: self.name().to_owned(),
             why: format!("\"{MARKER}\" is missing or was replaced; check that the volume is still mounted"),
-        }
+        })
     }
 
     /// Returns the error for an object that is missing although the store acknowledged its write.

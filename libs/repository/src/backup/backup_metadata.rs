@@ -1,29 +1,25 @@
-//! The metadata of base backups: its format, how to list it, and the WAL and parent backups that a backup needs.
+//! The format of a base backup's metadata. The submodule `listing` reads it, and `required_wal` derives the WAL that
+//! the backup needs.
 //!
 //! A backup's data is stored as numbered objects, called parts. Concatenated, they form a tar archive of the data
 //! directory, unless the backup is packed: then they hold only file blocks, which a block index for each part locates.
-//!
-//! To find the WAL that a backup needs, the methods consult an `Inventory`, the list of WAL segments and timeline
-//! histories in the repository. A history has one entry in `switches` for each ancestor: its `timeline`, and the LSN
-//! `end` at which the next timeline forked from it.
 
-use crate::backup::chains::Chains;
-use crate::backup::outline::read_outline;
+mod listing;
+mod required_wal;
+
+pub(crate) use listing::{MetadataCheck, backups_to_delete_from};
+pub use listing::{backups, readable_backups, usable_backups};
+pub use required_wal::complete_backups;
+
 use crate::backup::part_list::PartList;
-use crate::backup::verdict::{Mark, read_marks};
+use crate::backup::verdict::Mark;
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::wal::inventory::{Inventory, SegmentRange, WalGap};
-use futures::StreamExt;
 use pg_formats::{Lsn, SystemId, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::time::Duration;
-
-/// How long a listing trusts that the metadata in a bucket is unchanged. Asking costs a request for each backup.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The metadata of a base backup. It is written last, so a backup without metadata is unfinished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,144 +120,6 @@ pub(crate) fn combined_hash(parts: &[Part]) -> String {
     crate::format::envelope::hash(all.as_bytes())
 }
 
-/// Lists every finished base backup of an incarnation (one cluster name and system identifier), oldest first.
-///
-/// # Errors
-/// Fails if the listing fails or any metadata is damaged, because a caller that deletes or builds on backups must see
-/// all of them.
-pub async fn backups(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-) -> Result<Vec<BackupMetadata>, Error> {
-    let (found, mut damaged) = readable_backups(repository, incarnation).await?;
-    match damaged.pop() {
-        Some(error) => Err(error),
-        None => Ok(found),
-    }
-}
-
-/// Like [`backups`], but returns damaged metadata as a separate list of errors. Readers use this so that one damaged
-/// object does not hide the other backups.
-///
-/// # Errors
-/// Fails if the listing fails or an encryption key is missing.
-pub async fn readable_backups(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-) -> Result<(Vec<BackupMetadata>, Vec<Error>), Error> {
-    list_backups(repository, incarnation, RECHECK_INTERVAL).await
-}
-
-/// Like [`readable_backups`], for a job that only needs one backup, and has no operator to warn.
-///
-/// # Errors
-/// Also fails if all metadata is damaged.
-pub async fn usable_backups(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-) -> Result<Vec<BackupMetadata>, Error> {
-    let (found, mut damaged) = readable_backups(repository, incarnation).await?;
-    for error in &damaged {
-        tracing::warn!(%error, "skipping a backup");
-    }
-    match damaged.pop() {
-        Some(error) if found.is_empty() => Err(error),
-        _ => Ok(found),
-    }
-}
-
-/// How a listing establishes that cached metadata is still current.
-#[derive(Clone, Copy)]
-pub(crate) enum MetadataCheck {
-    /// Asks the store about each backup.
-    AskStore,
-    /// Trusts an answer from within `RECHECK_INTERVAL`.
-    MayUseCache,
-}
-
-/// Lists the backups for a run that deletes some, and the IDs of those whose metadata is damaged.
-pub(crate) async fn backups_to_delete_from(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-    check: MetadataCheck,
-) -> Result<(Vec<BackupMetadata>, BTreeSet<String>), Error> {
-    let max_age = match check {
-        MetadataCheck::AskStore => Duration::ZERO,
-        MetadataCheck::MayUseCache => RECHECK_INTERVAL,
-    };
-    let (found, errors) = list_backups(repository, incarnation, max_age).await?;
-    let mut damaged = BTreeSet::new();
-    for error in errors {
-        match id_of_damaged_metadata(incarnation, &error) {
-            Some(id) => damaged.insert(id),
-            None => return Err(error),
-        };
-    }
-    Ok((found, damaged))
-}
-
-/// Returns the backup's ID if `error` reports damage in a backup's metadata.
-fn id_of_damaged_metadata(incarnation: &IncarnationKey, error: &Error) -> Option<String> {
-    let Error::Damaged { key, .. } = error else {
-        return None;
-    };
-    let id = key.rsplit('/').nth(1)?;
-    (incarnation.backup(id) == *key).then(|| id.to_owned())
-}
-
-/// Removes the incarnation's backups from the cache, except for `ids`.
-fn uncache_unlisted(repository: &Repository, incarnation: &IncarnationKey, ids: &[String]) {
-    let listed_keys: BTreeSet<String> = ids.iter().map(|id| incarnation.backup(id)).collect();
-    let directory = incarnation.backups();
-    let cache = &repository.cache.backups;
-    cache.retain(|key| listed_keys.contains(key) || !key.starts_with(&directory));
-}
-
-/// Returns the readable metadata without its part lists, oldest first, and the errors of the damaged metadata. In a
-/// bucket, cached metadata is trusted for `max_age`. A directory is always asked.
-async fn list_backups(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-    max_age: Duration,
-) -> Result<(Vec<BackupMetadata>, Vec<Error>), Error> {
-    let (mut found, mut damaged): (Vec<BackupMetadata>, Vec<Error>) = Default::default();
-    // The cache must not hide a deletion. That has a marker from before the metadata is deleted until after the
-    // directory is.
-    let may_use_cache = repository.store.is_remote();
-    let deletion_markers = match may_use_cache {
-        true => repository.list(&incarnation.deletion_markers()).await?,
-        false => Vec::new(),
-    };
-    // List directories, because listing objects would include every part.
-    let ids = repository.store.list_dirs(&incarnation.backups()).await?;
-    uncache_unlisted(repository, incarnation, &ids);
-    let read = |id: String| {
-        let marker = incarnation.deletion_marker(&id);
-        let is_being_deleted = deletion_markers.iter().any(|it| it.key == marker);
-        let max_age = match may_use_cache && !is_being_deleted {
-            true => max_age,
-            false => Duration::ZERO,
-        };
-        read_outline(repository, incarnation, id, max_age)
-    };
-    let mut entries = futures::stream::iter(ids)
-        .map(read)
-        .buffered(crate::wal::listing::CONCURRENCY);
-    while let Some(entry) = entries.next().await {
-        match entry {
-            Ok(entry) => found.push(entry),
-            // The backup is unfinished or is being deleted.
-            Err(error) if error.is_missing() => {}
-            Err(error @ Error::Damaged { .. }) => damaged.push(error),
-            Err(error) if error.is_unencrypted() || error.is_in_cold_storage() => damaged.push(error),
-            Err(error) => return Err(error),
-        }
-    }
-    read_marks(repository, incarnation, &mut found).await?;
-    found.sort_by(|a, b| (a.ended_ms, &a.id).cmp(&(b.ended_ms, &b.id)));
-    Ok((found, damaged))
-}
-
 /// Reads PostgreSQL's manifest of a backup, which an incremental backup based on it needs.
 ///
 /// # Errors
@@ -336,88 +194,6 @@ impl BackupMetadata {
         let others = self.objects(incarnation, &[]).into_iter().map(|(key, _)| key);
         parts.chain(indexes).chain(others).collect()
     }
-
-    /// Returns the gaps in the WAL that this backup needs to reach consistency. The backup is complete if there are
-    /// none.
-    #[must_use]
-    pub fn missing_wal(&self, inventory: &Inventory) -> Vec<WalGap> {
-        let spans = self.required_wal(inventory);
-        spans
-            .into_iter()
-            .flat_map(|span| inventory.gaps_in(span))
-            .collect()
-    }
-
-    /// Returns the WAL segments from the backup's start to its end. If a timeline switch follows the end within the
-    /// same segment, that segment may be archived only on the later timeline, which starts with a copy of it.
-    #[must_use]
-    pub fn required_wal(&self, inventory: &Inventory) -> Vec<SegmentRange> {
-        let on_own_timeline = self.required_wal_along(inventory, self.timeline);
-        let is_archived = |spans: &Vec<SegmentRange>| {
-            spans
-                .iter()
-                .all(|span| inventory.missing_ranges(*span).is_empty())
-        };
-        if is_archived(&on_own_timeline) {
-            return on_own_timeline;
-        }
-        let later_timelines = inventory.histories.keys().copied();
-        let later_timelines = later_timelines
-            .filter(|timeline| *timeline != self.timeline && self.can_reach(inventory, *timeline));
-        let mut alternatives = later_timelines.map(|timeline| self.required_wal_along(inventory, timeline));
-        alternatives
-            .find(|spans| !spans.is_empty() && is_archived(spans))
-            .unwrap_or(on_own_timeline)
-    }
-
-    /// Returns the segments from the backup's start to its end in the history of `timeline`.
-    fn required_wal_along(&self, inventory: &Inventory, timeline: TimelineId) -> Vec<SegmentRange> {
-        // `stop` is exclusive, so the last segment is the one that contains the byte before it.
-        let last_segment = inventory.segment_number(Lsn(self.stop.0.saturating_sub(1)));
-        // These are the segments that a recovery from `start` reads on each timeline. Cut them off after
-        // `last_segment`.
-        let spans = inventory
-            .recovery_ranges(self.start_timeline(inventory), self.start, timeline)
-            .unwrap_or_default();
-        let clipped = spans.into_iter().map(|span| SegmentRange {
-            last: span.last.min(last_segment),
-            ..span
-        });
-        clipped.filter(|span| span.first <= span.last).collect()
-    }
-
-    /// Returns the timeline of the backup's first WAL. A backup of a standby can start on an earlier timeline than it
-    /// ends on.
-    #[must_use]
-    pub fn start_timeline(&self, inventory: &Inventory) -> TimelineId {
-        inventory
-            .histories
-            .get(&self.timeline)
-            .and_then(|history| history.switches.iter().find(|switch| self.start < switch.end))
-            .map_or(self.timeline, |switch| switch.timeline)
-    }
-
-    /// Returns whether recovery from this backup can follow `timeline`. That must be the backup's timeline, or have
-    /// forked from it after the backup's end.
-    #[must_use]
-    pub fn can_reach(&self, inventory: &Inventory, timeline: TimelineId) -> bool {
-        timeline == self.timeline
-            || inventory.histories.get(&timeline).is_some_and(|history| {
-                history
-                    .switches
-                    .iter()
-                    .any(|switch| switch.timeline == self.timeline && self.stop <= switch.end)
-            })
-    }
-}
-
-/// Returns the backups that can be restored now: their required WAL is archived, and all their ancestors exist.
-#[must_use]
-pub fn complete_backups<'a>(backups: &'a [BackupMetadata], inventory: &Inventory) -> Vec<&'a BackupMetadata> {
-    let chains = Chains::new(backups);
-    let is_complete =
-        |it: &&BackupMetadata| it.missing_wal(inventory).is_empty() && chains.of(&it.id).is_some();
-    backups.iter().filter(is_complete).collect()
 }
 
 #[cfg(test)]

@@ -136,7 +136,7 @@ impl Repository {
     }
 
     async fn create_record(&self, incarnation: &IncarnationKey, configured: &str) -> Result<(), Error> {
-        self.check_owner().await?;
+        self.check_not_taken_over().await?;
         let (path, record) = (incarnation.encryption(), seal_record(configured)?);
         self.store.create(&path, record.clone()).await?;
         match recorded_key(&self.store, incarnation).await? {
@@ -165,7 +165,7 @@ impl Repository {
             }
         };
         // Box both futures, because they would otherwise enlarge every writer's future.
-        tokio::try_join!(Box::pin(self.check_owner()), Box::pin(check_key)).map(drop)
+        tokio::try_join!(Box::pin(self.check_not_taken_over()), Box::pin(check_key)).map(drop)
     }
 
     /// Repeats the part of [`Repository::check_key`] whose result can change while the repository is open.
@@ -188,6 +188,11 @@ impl Repository {
     #[must_use]
     pub fn was_rejected(&self) -> bool {
         self.rejected.load(Ordering::Relaxed)
+    }
+
+    /// Makes [`Repository::was_rejected`] true for this handle and its clones.
+    pub(crate) fn remember_write_rejection(&self) {
+        self.rejected.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether the incarnation has an encryption record or any data key.
@@ -250,7 +255,7 @@ impl Repository {
 
     /// Builds the error, and remembers the rejection for `was_rejected`.
     fn reject(&self, problem: KeyProblem) -> Error {
-        self.rejected.store(true, Ordering::Relaxed);
+        self.remember_write_rejection();
         Error::KeyRejected {
             repository: self.name().to_owned(),
             problem,

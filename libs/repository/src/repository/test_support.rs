@@ -1,6 +1,8 @@
 //! Opens repositories in the stores that tests provide.
 
+use super::marker::initialize;
 use super::*;
+use crate::config::RepositoryConfig;
 
 impl Repository {
     /// Opens a repository in a store that a test provides.

@@ -4,8 +4,21 @@
 //! target shortly before that commit, such as the statement's time in the server log, restores a database that cannot
 //! be used.
 //!
-//! The check has two passes. `Suspects` reads backward from the target, to find how early an unfinished drop can have
-//! begun. `DropSearch` then reads forward from there, and follows each drop through its WAL records.
+//! A drop writes these WAL records, in this order:
+//!
+//! | Step | Record | `DropEvent` |
+//! |---|---|---|
+//! | 1 | An in-place update of `pg_database` marks the database invalid. Older servers omit it. | `CatalogUpdated` |
+//! | 2 | The row is deleted, immediately afterward. | `RowDeleted` |
+//! | 3 | After a checkpoint, the files are removed. | `FilesRemoved` |
+//! | 4 | The transaction commits. | `TransactionEnded` |
+//!
+//! The submodule `search_start` finds how early an unfinished drop can have begun. `DropSearch` reads forward from
+//! there. It continues after the target, because only step 3 proves that the earlier records belong to a drop.
+//!
+//! The *safe target* of a drop is the LSN of the record before the drop's first effect.
+
+mod search_start;
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
@@ -15,16 +28,21 @@ use crate::wal::snapshot_records::Snapshot;
 use crate::wal::transaction_records::ended_transaction;
 use crate::wal::wal_records::{Relation, changed_relation, record_type, xid};
 use pg_formats::Lsn;
-use std::collections::{BTreeMap, BTreeSet};
+use search_start::first_segment_to_search;
+use std::collections::BTreeMap;
+
+/// A WAL record's resource manager ID, and its type within that resource manager.
+type RecordKind = (u8, u8);
 
 const RM_HEAP_ID: u8 = 10;
 /// `XLOG_HEAP_DELETE` and `XLOG_HEAP_INPLACE`.
-const HEAP_DELETE: (u8, u8) = (RM_HEAP_ID, 0x10);
-const HEAP_INPLACE: (u8, u8) = (RM_HEAP_ID, 0x70);
+const HEAP_DELETE: RecordKind = (RM_HEAP_ID, 0x10);
+const HEAP_INPLACE: RecordKind = (RM_HEAP_ID, 0x70);
 const RM_DBASE_ID: u8 = 4;
 
-/// Checks that a recovery of `backup` up to `last_record` does not replay the beginning of a `DROP DATABASE` without its
-/// commit. A damaged segment is left to the recovery to report. The error names the latest LSN that keeps the database.
+/// Checks that a recovery of `backup` up to `last_record` does not replay the beginning of a `DROP DATABASE` without
+/// its commit. A damaged segment is left to the recovery to report. The error names the latest LSN that keeps the
+/// database.
 pub(crate) async fn check_unfinished_drop(
     history: &History<'_, '_>,
     backup: &BackupMetadata,
@@ -48,76 +66,10 @@ pub(crate) async fn check_unfinished_drop(
     }
 }
 
-/// Reads backward from `last_record`. Returns the index of a segment before which no unfinished drop can have begun.
-async fn first_segment_to_search(
-    history: &History<'_, '_>,
-    backup: &BackupMetadata,
-    last_record: Lsn,
-) -> Result<usize, Error> {
-    let oldest = history.index_of(backup.start);
-    let mut first = history.index_of(last_record);
-    let mut suspects = Suspects::default();
-    while first > oldest && suspects.may_have_begun_earlier() {
-        let visit = |at: Lsn, record: &[u8]| {
-            if at <= last_record {
-                suspects.visit(record, backup.server_version);
-            }
-            (at >= last_record).then_some(())
-        };
-        history.scan(first..first + 1, visit).await?;
-        // A drop can also begin in the preceding segment, just before it gets its transaction ID.
-        first -= 1;
-    }
-    Ok(first)
-}
-
 /// Returns the resource manager ID and record type of `XLOG_DBASE_DROP`.
-fn dbase_drop(server_version: u32) -> (u8, u8) {
+fn dbase_drop(server_version: u32) -> RecordKind {
     let info = if server_version >= 150_000 { 0x20 } else { 0x10 };
     (RM_DBASE_ID, info)
-}
-
-/// Tracks the transactions that may be dropping a database at the target, and began before the visited records. The
-/// records may come in any order.
-#[derive(Default)]
-struct Suspects {
-    /// The transactions that every snapshot record (`XLOG_RUNNING_XACTS`) lists. `None` until there is such a record.
-    always_running: Option<BTreeSet<u32>>,
-    /// The transactions that are no unfinished drop: they have ended, or changed something other than a shared catalog.
-    ruled_out: BTreeSet<u32>,
-}
-
-impl Suspects {
-    fn visit(&mut self, record: &[u8], server_version: u32) {
-        if let Some(ended) = ended_transaction(record) {
-            self.ruled_out.insert(ended);
-        } else if changes_unshared_table(record, server_version) {
-            self.ruled_out.extend(xid(record));
-        }
-        if let Some(running) = running_transactions(record) {
-            let suspects = self
-                .always_running
-                .get_or_insert_with(|| running.iter().copied().collect());
-            suspects.retain(|xid| running.contains(xid));
-        }
-    }
-
-    /// Drops the suspects that are ruled out, and returns whether a drop may have begun before the visited records.
-    fn may_have_begun_earlier(&mut self) -> bool {
-        if let Some(suspects) = &mut self.always_running {
-            suspects.retain(|xid| !self.ruled_out.contains(xid));
-            self.ruled_out.clear();
-        }
-        self.always_running
-            .as_ref()
-            .is_none_or(|suspects| !suspects.is_empty())
-    }
-}
-
-/// Returns whether the record changes a table that is not a shared catalog. Shared catalogs have the database OID 0.
-fn changes_unshared_table(record: &[u8], server_version: u32) -> bool {
-    let is_heap_change = record_type(record).is_some_and(|(rmid, _)| rmid == RM_HEAP_ID);
-    is_heap_change && changed_relation(record, server_version).is_some_and(|it| it.database != 0)
 }
 
 /// Returns the running transactions, if the record is a snapshot that lists them.
@@ -125,7 +77,7 @@ fn running_transactions(record: &[u8]) -> Option<Vec<u32>> {
     Snapshot::parse(record)?.running
 }
 
-/// A WAL record that concerns a drop. The steps are those that [`DropSearch`] lists.
+/// A WAL record that concerns a drop. The module comment lists the steps.
 enum DropEvent {
     /// Step 1: an in-place update of this shared catalog.
     CatalogUpdated(Relation),
@@ -139,14 +91,7 @@ enum DropEvent {
     Snapshot { running: Vec<u32> },
 }
 
-/// Follows drops through the WAL. A drop writes these records, in this order:
-///
-/// 1. An in-place update of `pg_database`, which marks the database invalid. Older servers omit it.
-/// 2. The deletion of that row, immediately afterward. The transaction is then in `deleting`.
-/// 3. After a checkpoint, the removal of the files. The transaction is then in `dropping`.
-/// 4. The commit.
-///
-/// The search continues after the target, because only the later records show that an update belongs to a drop.
+/// Follows drops through the WAL.
 struct DropSearch {
     /// The last record that recovery replays.
     last_record: Lsn,
@@ -156,15 +101,21 @@ struct DropSearch {
     deletion_due: Lsn,
     /// The position of the record that was visited last.
     previous: Option<Lsn>,
-    /// The record before the last in-place update of a shared catalog, if recovery replays that update. Vacuum writes
-    /// such updates too, so this is only a candidate for step 1.
-    before_update: Option<Lsn>,
-    /// The catalog of that update. In a drop, it is `pg_database`.
-    updated_catalog: Option<Relation>,
-    /// Maps each open transaction that has reached step 2 to the record before its in-place update.
-    deleting: BTreeMap<u32, Lsn>,
-    /// Maps each open transaction that has reached step 3 to the record before its first replayed effect.
-    dropping: BTreeMap<u32, Lsn>,
+    /// Vacuum writes in-place updates too, so this is only a candidate for step 1.
+    last_update: Option<CatalogUpdate>,
+    /// The safe target of each open transaction that has reached step 2, by transaction ID.
+    row_deleted: BTreeMap<u32, Lsn>,
+    /// The safe target of each open transaction that has reached step 3, by transaction ID.
+    files_removed: BTreeMap<u32, Lsn>,
+}
+
+/// An in-place update of a shared catalog.
+#[derive(Clone, Copy)]
+struct CatalogUpdate {
+    /// In a drop, this is `pg_database`.
+    catalog: Relation,
+    /// `None` if the update is harmless: recovery does not replay it, or no deletion has followed in time.
+    safe_target: Option<Lsn>,
 }
 
 impl DropSearch {
@@ -174,10 +125,9 @@ impl DropSearch {
             server_version,
             deletion_due: Lsn(last_record.0.saturating_add(segment_bytes)),
             previous: None,
-            before_update: None,
-            updated_catalog: None,
-            deleting: BTreeMap::new(),
-            dropping: BTreeMap::new(),
+            last_update: None,
+            row_deleted: BTreeMap::new(),
+            files_removed: BTreeMap::new(),
         }
     }
 
@@ -187,59 +137,68 @@ impl DropSearch {
         if at <= self.last_record {
             return None;
         }
-        if let Some(&before) = self.dropping.values().min() {
+        if let Some(&before) = self.files_removed.values().min() {
             return Some(Err(PlanError::WithinDropDatabase { before }));
         }
-        if at > self.deletion_due {
-            self.before_update = None;
+        if at > self.deletion_due
+            && let Some(update) = &mut self.last_update
+        {
+            update.safe_target = None;
         }
-        let may_still_find_drop = !self.deleting.is_empty() || self.before_update.is_some();
+        let may_still_find_drop = !self.row_deleted.is_empty() || self.safe_target_of_update().is_some();
         (!may_still_find_drop).then_some(Ok(()))
     }
 
+    fn safe_target_of_update(&self) -> Option<Lsn> {
+        self.last_update?.safe_target
+    }
+
     /// Advances the state of the drops by the record at `at`, which the transaction `xid` wrote.
-    fn track_drops(&mut self, at: Lsn, kind: (u8, u8), xid: u32, record: &[u8]) {
+    fn track_drops(&mut self, at: Lsn, kind: RecordKind, xid: u32, record: &[u8]) {
         let is_replayed = at <= self.last_record;
         let previous = self.previous.replace(at);
         // The target that would avoid this record. `None` if recovery stops before the record anyway.
         let stop_before_record = if is_replayed { previous } else { None };
         match self.classify(kind, xid, record) {
             Some(DropEvent::CatalogUpdated(catalog)) => {
-                self.before_update = stop_before_record;
-                self.updated_catalog = Some(catalog);
+                self.last_update = Some(CatalogUpdate {
+                    catalog,
+                    safe_target: stop_before_record,
+                });
             }
             Some(DropEvent::RowDeleted) => {
-                if let Some(before_update) = self.before_update {
-                    self.deleting.insert(xid, before_update);
+                if let Some(safe_target) = self.safe_target_of_update() {
+                    self.row_deleted.insert(xid, safe_target);
                 }
             }
             Some(DropEvent::FilesRemoved) => {
-                if let Some(before_first_effect) = self.deleting.remove(&xid).or(stop_before_record) {
-                    self.dropping.insert(xid, before_first_effect);
+                if let Some(safe_target) = self.row_deleted.remove(&xid).or(stop_before_record) {
+                    self.files_removed.insert(xid, safe_target);
                 }
             }
             // A crash ends a transaction without a record.
-            Some(DropEvent::Snapshot { running }) => self.deleting.retain(|xid, _| running.contains(xid)),
+            Some(DropEvent::Snapshot { running }) => self.row_deleted.retain(|xid, _| running.contains(xid)),
             Some(DropEvent::TransactionEnded(ended)) => {
-                self.deleting.remove(&ended);
+                self.row_deleted.remove(&ended);
                 // An end that recovery does not replay leaves the drop unfinished.
                 if is_replayed {
-                    self.dropping.remove(&ended);
+                    self.files_removed.remove(&ended);
                 }
             }
             None => {}
         }
     }
 
-    /// Returns what the record means for a drop, if anything. `kind` is its resource manager ID and record type.
-    fn classify(&self, kind: (u8, u8), xid: u32, record: &[u8]) -> Option<DropEvent> {
+    /// Returns what the record means for a drop, if anything.
+    fn classify(&self, kind: RecordKind, xid: u32, record: &[u8]) -> Option<DropEvent> {
         let shared_catalog = changed_relation(record, self.server_version).filter(|it| it.database == 0);
         if kind == HEAP_INPLACE
             && let Some(catalog) = shared_catalog
         {
             return Some(DropEvent::CatalogUpdated(catalog));
         }
-        if kind == HEAP_DELETE && shared_catalog == self.updated_catalog {
+        let updated_catalog = self.last_update.map(|update| update.catalog);
+        if kind == HEAP_DELETE && shared_catalog == updated_catalog {
             return Some(DropEvent::RowDeleted);
         }
         // ALTER DATABASE SET TABLESPACE also removes files, but after its commit and without a transaction ID.
@@ -255,6 +214,7 @@ impl DropSearch {
 
 #[cfg(test)]
 mod tests {
+    use super::search_start::Suspects;
     use super::*;
     use crate::wal::snapshot_records::snapshot_record;
     use crate::wal::wal_records::tests::record;
@@ -264,13 +224,14 @@ mod tests {
         record
     }
 
-    fn change((rmid, info): (u8, u8), database: u32, file_number: u32) -> Vec<u8> {
+    fn change((rmid, info): RecordKind, database: u32, file_number: u32) -> Vec<u8> {
         let block = [0, 1664, database, file_number].map(u32::to_le_bytes);
         [&record(rmid, info, &[])[..24], block.as_flattened()].concat()
     }
 
-    /// Searches records at the LSNs 1, 2, 3 and so on: `.` is unrelated, `i` updates in place, `x` deletes there and `o` elsewhere, `d` drops, `m`
-    /// removes the files of a moved database, `C` is the drop's commit, and `c` another one.
+    /// Searches records at the LSNs 1, 2, 3 and so on: `.` is unrelated, `i` updates in place, `x` deletes there and
+    /// `o` elsewhere, `d` drops, `m` removes the files of a moved database, `C` is the drop's commit, and `c` another
+    /// one.
     fn search(records: &str, last_record: u64) -> Option<u64> {
         let mut search = DropSearch::new(Lsn(last_record), 160_000, 2);
         let found = records.chars().zip(1_i64..).find_map(|(kind, at)| {

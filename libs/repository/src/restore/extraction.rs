@@ -1,6 +1,7 @@
 //! Restores a chain of backups by extracting their tar archives one after another.
 
-use super::delta_restore::{CONTROL_FILE, DeltaFile, NEXT_CONTROL_FILE};
+use super::delta_file::DeltaFile;
+use super::delta_restore::{CONTROL_FILE, NEXT_CONTROL_FILE};
 use super::tablespaces::{self, TablespaceLinks, TablespaceMapping};
 use super::write_thread::WriteThread;
 use super::{Destination, RestoreStats};

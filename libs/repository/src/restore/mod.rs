@@ -7,6 +7,7 @@
 pub(super) mod abandoned;
 #[cfg(test)]
 mod abandoned_tests;
+mod delta_file;
 pub(super) mod delta_restore;
 pub(super) mod direct_io;
 pub(super) mod dropped_database;
@@ -28,6 +29,7 @@ pub(super) mod tablespaces;
 mod tablespaces_tests;
 pub(super) mod target_search;
 pub(super) mod timeline_choice;
+pub(super) mod window_times;
 pub(super) mod write_thread;
 
 use crate::backup::backup_metadata::BackupMetadata;

@@ -8,6 +8,8 @@
 //!
 //! The `os_account` functions access files with the permissions of the server's account.
 
+mod target_settings;
+
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::config::RepositoryConfig;
 use crate::error::{Error, ignore_not_found};
@@ -15,7 +17,6 @@ use crate::format::layout::{IncarnationKey, MARKER};
 use crate::repository::Repository;
 use crate::restore::recovery::{OPEN_RECORD_FILE, RecoveryPlan};
 use crate::restore::restore_plan::{RecoveryTarget, RestorePlan};
-use crate::timestamp;
 use crate::wal::inventory::Inventory;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -284,39 +285,6 @@ impl RecoverySetup<'_> {
                 .map_err(Error::file("write", &path))?;
         }
         Ok(copied)
-    }
-}
-
-impl RestorePlan {
-    /// The server settings that select the recovery target and its timeline.
-    #[must_use]
-    pub fn target_settings(&self, inventory: &Inventory) -> Vec<(&'static str, String)> {
-        // The server rejects a timeline number without a history file. Such a timeline is the backup's own.
-        // Timeline 1 never has a history file, and needs none.
-        let has_history = self.timeline.0 == 1 || inventory.histories.contains_key(&self.timeline);
-        let timeline = if has_history {
-            self.timeline.to_string()
-        } else {
-            "current".to_owned()
-        };
-        let target = match &self.server_target() {
-            RecoveryTarget::Latest => None,
-            RecoveryTarget::Immediate => Some(("recovery_target", "immediate".to_owned())),
-            RecoveryTarget::Time(us) => Some(("recovery_target_time", timestamp::format_micros(*us))),
-            RecoveryTarget::Lsn(lsn) => Some(("recovery_target_lsn", lsn.to_string())),
-            RecoveryTarget::Xid(xid) => Some(("recovery_target_xid", xid.to_string())),
-            RecoveryTarget::Name(name) => Some(("recovery_target_name", name.clone())),
-        };
-        let inclusive = if self.exclusive && self.stop.is_none() {
-            "off"
-        } else {
-            "on"
-        };
-        target
-            .into_iter()
-            .flat_map(|target| [target, ("recovery_target_inclusive", inclusive.to_owned())])
-            .chain([("recovery_target_timeline", timeline)])
-            .collect()
     }
 }
 

@@ -7,6 +7,8 @@
 //! on which the target lies.
 
 mod backup_choice;
+mod reachability;
+mod target_timeline;
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::backup::chains::chain;
@@ -16,7 +18,9 @@ use crate::wal::inventory::{Inventory, SegmentRange, WalGap};
 use agent_core::cluster::StopPoint;
 use backup_choice::{Candidates, choose_backup};
 use pg_formats::{Lsn, TimelineId};
+use reachability::{check_target_reachable, gaps_in_ranges};
 use serde::Serialize;
+use target_timeline::narrow_to_target_timeline;
 
 /// The point at which recovery stops.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -215,46 +219,6 @@ fn check_complete(
     Ok(())
 }
 
-/// Rejects a plan whose recovery would end before its target, which is at `found_at` if a search has found it.
-fn check_target_reachable(
-    plan: &RestorePlan,
-    inventory: &Inventory,
-    found_at: Option<Lsn>,
-) -> Result<(), PlanError> {
-    let position = match (&plan.target, found_at) {
-        (RecoveryTarget::Immediate, _) => return Ok(()),
-        (_, Some(at)) => Some(at),
-        (RecoveryTarget::Lsn(lsn), None) => Some(*lsn),
-        (_, None) => None,
-    };
-    let end = reachable_end(plan, inventory);
-    match (position, plan.holes.first()) {
-        (Some(at), _) if at < end => Ok(()),
-        // A target without a position may be anywhere, so assume that it is after the gap.
-        (_, Some(gap)) => Err(PlanError::Gap {
-            first: gap.first.clone(),
-            last: gap.last.clone(),
-            reach: plan.reach.clone(),
-        }),
-        (Some(at), None) => Err(PlanError::TooLate {
-            target: at.to_string(),
-            reach: plan.reach.clone(),
-        }),
-        (None, None) => Ok(()),
-    }
-}
-
-/// Returns the LSN at which the WAL that `plan` can replay ends.
-fn reachable_end(plan: &RestorePlan, inventory: &Inventory) -> Lsn {
-    let (_, reach_number) = plan.reach_at;
-    let next_segment = reach_number + 1;
-    // The end of a timeline whose primary has failed can exist only in the first segment of its successor.
-    match inventory.fork_segment_copy(plan.timeline, next_segment) {
-        Some((_, fork)) if plan.holes.is_empty() => fork,
-        _ => Lsn(next_segment.saturating_mul(inventory.segment_bytes)),
-    }
-}
-
 /// Returns the highest timeline that descends from the backup, which is the one that the cluster used last.
 pub(crate) fn newest_descendant(inventory: &Inventory, backup: &BackupMetadata) -> TimelineId {
     let newest = inventory
@@ -263,68 +227,6 @@ pub(crate) fn newest_descendant(inventory: &Inventory, backup: &BackupMetadata) 
         .rev()
         .find(|to| backup.can_reach(inventory, **to));
     newest.copied().unwrap_or(backup.timeline)
-}
-
-/// Switches the plan to the timeline that contains its target, if that is known and precedes the planned timeline. If
-/// recovery ends before its target timeline begins, PostgreSQL writes a history in which that timeline ends before it
-/// starts. A server that follows such a history would replay abandoned WAL.
-fn narrow_to_target_timeline(
-    plan: RestorePlan,
-    inventory: &Inventory,
-    backup: &BackupMetadata,
-    location: Option<TargetLocation>,
-) -> RestorePlan {
-    let Some((timeline, at)) = stop_position(&plan, inventory, backup, location) else {
-        return plan;
-    };
-    let stops_on_earlier_timeline = (backup.timeline..plan.timeline).contains(&timeline);
-    if !stops_on_earlier_timeline {
-        return plan;
-    }
-    let Some(spans) = inventory.recovery_ranges(backup.start_timeline(inventory), backup.start, timeline)
-    else {
-        return plan;
-    };
-    let Some(reach_at @ (reach_timeline, reach)) = inventory.last_reachable_segment(&spans) else {
-        return plan;
-    };
-    let target_segment = inventory.segment_number(at);
-    // The target's segment may exist only as the copy with which the next timeline begins.
-    let is_in_next_timelines_copy =
-        reach + 1 == target_segment && inventory.fork_segment_copy(timeline, target_segment).is_some();
-    if reach < target_segment && !is_in_next_timelines_copy {
-        return plan;
-    }
-    RestorePlan {
-        timeline,
-        reach: inventory.segment_name(reach_timeline, reach),
-        reach_at,
-        reach_ms: inventory.written_ms.get(&reach_at).copied(),
-        segments: reach + 1 - inventory.segment_number(backup.start),
-        spans,
-        ..plan
-    }
-}
-
-/// Returns the timeline and the position at which recovery will stop, if they are known.
-fn stop_position(
-    plan: &RestorePlan,
-    inventory: &Inventory,
-    backup: &BackupMetadata,
-    location: Option<TargetLocation>,
-) -> Option<(TimelineId, Lsn)> {
-    match (&plan.target, location) {
-        (RecoveryTarget::Immediate, _) => Some((backup.timeline, Lsn(backup.stop.0.saturating_sub(1)))),
-        (_, Some(location)) => Some((location.timeline, location.at?)),
-        // Without a search, a segment that contains a fork is attributed to the later timeline.
-        (RecoveryTarget::Lsn(lsn), None) => {
-            let mut ancestors = inventory.histories.get(&plan.timeline)?.switches.iter();
-            let ancestor =
-                ancestors.find(|it| inventory.segment_number(*lsn) < inventory.segment_number(it.end))?;
-            Some((ancestor.timeline, *lsn))
-        }
-        _ => None,
-    }
 }
 
 impl RestorePlan {
@@ -382,28 +284,6 @@ impl RestorePlan {
             Some(newest) => format!("{}; the cluster's newest is {newest}", self.timeline),
         }
     }
-}
-
-/// Returns the gaps in `spans`, up to the newest segment of their last timeline.
-fn gaps_in_ranges(inventory: &Inventory, spans: &[SegmentRange]) -> Vec<WalGap> {
-    let mut gaps = Vec::new();
-    for span in spans {
-        let mut span = *span;
-        // The last range is open-ended, so end it at the newest archived segment.
-        if span.last == u64::MAX {
-            let newest = inventory
-                .segments
-                .get(&span.timeline)
-                .and_then(crate::SegmentSet::last);
-            // The newest timeline has no archived segments yet, which is not a gap.
-            let Some(newest) = newest.filter(|newest| *newest >= span.first) else {
-                continue;
-            };
-            span.last = newest;
-        }
-        gaps.extend(inventory.gaps_in(span));
-    }
-    gaps
 }
 
 #[cfg(test)]

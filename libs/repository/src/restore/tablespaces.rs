@@ -1,12 +1,22 @@
-//! Tablespaces outside the data directory: records their locations in a backup, and maps, checks and links them in a
-//! restore.
+//! Determines where a restore puts each tablespace, and checks those locations before anything is written.
+//!
+//! The operator's `--tablespace-map` arguments (`TablespaceRemap`) and the backup's tablespaces give one
+//! `TablespaceMapping` for each tablespace. The submodules handle the links in `pg_tblspc`, the replay of
+//! `CREATE TABLESPACE`, and the required disk space.
 
-use crate::backup::backup_metadata::{BackupMetadata, Tablespace};
-use crate::error::{ArchiveError, FileError, RemapError, TablespaceError};
+mod links;
+mod replay;
+mod space;
+
+pub(crate) use links::{TablespaceCollector, TablespaceLinks, split_path};
+pub(super) use replay::check_creation;
+pub(crate) use replay::check_replayed_creation;
+pub use space::{FileSystemSpace, required_space, restored_sizes};
+
+use crate::backup::backup_metadata::Tablespace;
+use crate::error::{FileError, RemapError, TablespaceError};
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 
@@ -86,29 +96,6 @@ impl TablespaceRemap {
 /// Removes any trailing slash.
 fn trimmed(path: &Path) -> PathBuf {
     path.components().collect()
-}
-
-/// Estimates the size of the data directory and of each tablespace after restoring the last backup of `chain`. An
-/// incremental backup records only its changes, so each estimate is the maximum over the chain.
-#[must_use]
-pub fn restored_sizes(chain: &[&BackupMetadata]) -> (u64, Vec<Tablespace>) {
-    let data_dir_bytes = |entry: &&BackupMetadata| {
-        let outside = entry.tablespaces.iter().map(|tablespace| tablespace.bytes).sum();
-        entry.source_bytes().saturating_sub(outside)
-    };
-    let mut tablespaces = chain
-        .last()
-        .map(|last| last.tablespaces.clone())
-        .unwrap_or_default();
-    for tablespace in &mut tablespaces {
-        for other in chain.iter().flat_map(|entry| &entry.tablespaces) {
-            if other.oid == tablespace.oid {
-                tablespace.bytes = tablespace.bytes.max(other.bytes);
-            }
-        }
-    }
-    let data_bytes = chain.iter().map(data_dir_bytes).max();
-    (data_bytes.unwrap_or_default(), tablespaces)
 }
 
 /// The original and the restored location of one tablespace.
@@ -240,197 +227,8 @@ fn first_conflicting_entry(path: &Path) -> Result<Option<String>, FileError> {
     Ok(None)
 }
 
-/// Checks that a server on the data directory `data` may replay the creation of a tablespace. Replay uses the location
-/// regardless of its content. A temporary restore, such as a test restore, may create none outside its directory.
-pub(crate) fn check_replayed_creation(
-    data: &Path,
-    oid: u32,
-    location: &Path,
-    is_temporary: bool,
-) -> Result<(), TablespaceError> {
-    let link = data.join(PG_TBLSPC).join(oid.to_string());
-    check_creation(fs::read_link(link).ok(), oid, location, is_temporary)
-}
-
-/// Like `check_replayed_creation`, for a data directory that has the tablespace at `restored`, if at all.
-pub(super) fn check_creation(
-    restored: Option<PathBuf>,
-    oid: u32,
-    location: &Path,
-    is_temporary: bool,
-) -> Result<(), TablespaceError> {
-    let location = location.to_owned();
-    match restored {
-        // The creation was already replayed, or the tablespace was restored to that location.
-        Some(to) if to == location => return Ok(()),
-        Some(restored) => {
-            return Err(TablespaceError::ReplayRemapped {
-                oid,
-                location,
-                restored,
-            });
-        }
-        None => {}
-    }
-    if is_temporary {
-        return Err(TablespaceError::ReplayOutsideTemporary { oid, location });
-    }
-    match first_server_directory(&location) {
-        Some(entry) => Err(TablespaceError::ReplayOverwrites { oid, location, entry }),
-        None => Ok(()),
-    }
-}
-
-/// Returns the name of a server's `PG_...` directory in `location`. An unreadable location has none.
-fn first_server_directory(location: &Path) -> Option<String> {
-    let entries = fs::read_dir(location).ok()?.flatten();
-    let mut names = entries.map(|entry| entry.file_name().display().to_string());
-    names.find(|name| name.starts_with("PG_") && !is_set_aside(name))
-}
-
 fn is_set_aside(name: &str) -> bool {
     SET_ASIDE_INFIXES.iter().any(|infix| name.contains(infix))
-}
-
-/// The needed and free space on one file system of a restore.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct FileSystemSpace {
-    /// The data directory and tablespace locations on this file system.
-    pub places: Vec<PathBuf>,
-    pub needed_bytes: u64,
-    pub free_bytes: u64,
-}
-
-/// Returns the space that a restore needs and has on each file system. `data_bytes` excludes the tablespaces.
-///
-/// # Errors
-/// Fails if a file system cannot be queried.
-pub fn required_space(
-    data_dir: &Path,
-    data_bytes: u64,
-    mappings: &[TablespaceMapping],
-) -> Result<Vec<FileSystemSpace>, TablespaceError> {
-    let mut by_device: BTreeMap<u64, FileSystemSpace> = BTreeMap::new();
-    let tablespaces = mappings
-        .iter()
-        .map(|mapping| (mapping.to.as_path(), mapping.bytes));
-    for (path, bytes) in std::iter::once((data_dir, data_bytes)).chain(tablespaces) {
-        let failed = FileError::at(path);
-        let resolved = resolve_path(path);
-        let existing = resolved.ancestors().find(|dir| dir.exists());
-        let existing = existing.unwrap_or(Path::new("/"));
-        let device = fs::metadata(existing).map_err(failed)?.dev();
-        let volume = nix::sys::statvfs::statvfs(existing).map_err(|error| failed(error.into()))?;
-        #[expect(clippy::useless_conversion, reason = "its width differs between systems")]
-        let free = u64::from(volume.blocks_available()).saturating_mul(u64::from(volume.fragment_size()));
-        let space = by_device.entry(device).or_insert_with(|| FileSystemSpace {
-            places: Vec::new(),
-            needed_bytes: 0,
-            free_bytes: free,
-        });
-        space.places.push(path.to_owned());
-        space.needed_bytes = space.needed_bytes.saturating_add(bytes);
-    }
-    Ok(by_device.into_values().collect())
-}
-
-/// Splits a path such as `pg_tblspc/16384/PG_15_202209061/5/16385` into the tablespace OID and the rest.
-pub(crate) fn split_path(path: &str) -> Option<(u32, &str)> {
-    let rest = path.strip_prefix(PG_TBLSPC)?.strip_prefix('/')?;
-    let (oid, rest) = rest.split_once('/').unwrap_or((rest, ""));
-    Some((oid.parse().ok()?, rest))
-}
-
-/// Collects the tablespaces of a tar archive, in which each link precedes the tablespace's files.
-#[derive(Debug, Default)]
-pub(crate) struct TablespaceCollector(BTreeMap<u32, Tablespace>);
-
-impl TablespaceCollector {
-    /// Registers a tablespace link. Rejects any other link.
-    pub(crate) fn record_link(&mut self, path: &str, to: &str) -> Result<(), ArchiveError> {
-        let Some((oid, "")) = split_path(path) else {
-            return Err(ArchiveError::LinkInBackup {
-                path: path.to_owned(),
-                to: to.to_owned(),
-            });
-        };
-        let location = PathBuf::from(to);
-        let tablespace = Tablespace {
-            oid,
-            location,
-            bytes: 0,
-        };
-        if self.0.insert(oid, tablespace).is_some() {
-            return Err(ArchiveError::DuplicateTablespace(oid));
-        }
-        Ok(())
-    }
-
-    /// Adds a file's size to its tablespace, if it is in one.
-    pub(crate) fn record_file(&mut self, path: &str, bytes: u64) {
-        if let Some(tablespace) = split_path(path).and_then(|(oid, _)| self.0.get_mut(&oid)) {
-            tablespace.bytes += bytes;
-        }
-    }
-
-    pub(crate) fn all(&self) -> Vec<Tablespace> {
-        self.0.values().cloned().collect()
-    }
-}
-
-/// The tablespace links of a data directory that is being restored.
-#[derive(Debug, Default)]
-pub(crate) struct TablespaceLinks {
-    /// The OIDs of the tablespaces that have a location in this restore.
-    placed: BTreeSet<u32>,
-    /// The tablespaces that an earlier backup of the chain has, but that were dropped since.
-    dropped: BTreeSet<u32>,
-}
-
-impl TablespaceLinks {
-    /// Creates the tablespace directories and the links to them.
-    pub(crate) fn create(
-        data_dir: &Path,
-        mappings: &[TablespaceMapping],
-    ) -> Result<TablespaceLinks, FileError> {
-        let mut dir_builder = fs::DirBuilder::new();
-        dir_builder.recursive(true).mode(0o700);
-        for mapping in mappings {
-            os_account::scope(|| dir_builder.create(&mapping.to))
-                .map_err(FileError::of("create", &mapping.to))?;
-            if crate::restore::delta_restore::is_linked(data_dir, mapping) {
-                continue;
-            }
-            let link = data_dir.join(PG_TBLSPC).join(mapping.oid.to_string());
-            os_account::scope(|| dir_builder.create(data_dir.join(PG_TBLSPC)))
-                .and_then(|()| os_account::symlink(&mapping.to, &link))
-                .map_err(FileError::of("create", &link))?;
-        }
-        Ok(TablespaceLinks {
-            placed: mappings.iter().map(|mapping| mapping.oid).collect(),
-            dropped: BTreeSet::new(),
-        })
-    }
-
-    /// Handles a link in an archive. A tablespace without a mapping was dropped later in the chain.
-    pub(crate) fn record_link(&mut self, path: &str, to: &str) -> Result<(), ArchiveError> {
-        match split_path(path) {
-            Some((oid, "")) if self.placed.contains(&oid) => Ok(()),
-            Some((oid, "")) => {
-                self.dropped.insert(oid);
-                Ok(())
-            }
-            _ => Err(ArchiveError::LinkInRestore {
-                path: path.to_owned(),
-                to: to.to_owned(),
-            }),
-        }
-    }
-
-    /// Returns whether `path` is in a dropped tablespace.
-    pub(crate) fn is_skipped(&self, path: &str) -> bool {
-        split_path(path).is_some_and(|(oid, _)| self.dropped.contains(&oid))
-    }
 }
 
 #[cfg(test)]

@@ -1,20 +1,33 @@
-//! Selects the backups that a policy expires, and the WAL that no remaining backup needs.
+//! Selects the backups that a retention policy expires. The submodule `wal` then selects the WAL that they leave
+//! unneeded.
 //!
-//! Each rule adds reasons to keep a backup, and a backup without any reason expires. `last`, `within` and `daily` are
-//! settings of `RetentionPolicy`: how many of the newest full backups to keep, how far back every point in time must
-//! stay restorable, and for how many days to keep one backup each. A pin is an operator's exemption from retention, and
-//! a restore drill is a test restore.
+//! Each rule adds reasons to keep a backup, and a backup without any reason expires.
 //!
-//! A *chain* is a full backup with its incremental backups. A backup is *restorable* if its chain and the WAL that
-//! makes it consistent exist, and *reliable* if no verification or drill has found fault with its chain. The *current
-//! history* is the timeline that the cluster used last, with its ancestors up to their forks.
+//! | Rule | Keeps |
+//! |---|---|
+//! | Always | The newest backup, the newest reliable one, and the newest that passed a restore drill (a test restore) |
+//! | Setting `last` | That many of the newest chains |
+//! | Setting `within` | The backups that make every point in time within that period restorable |
+//! | Settings `daily` to `yearly` | One backup in each of that many calendar periods |
+//! | Pins | The backups that an operator has exempted |
+//! | Unfinished work | The backups that are running, or whose WAL may still be archived |
+//! | Chains | The ancestors of every kept backup |
+//!
+//! Terms:
+//! * A *chain* is a full backup with its incremental backups.
+//! * A backup is *restorable* if its chain and the WAL that makes it consistent exist, and *reliable* if no
+//!   verification or drill has found fault with its chain.
+//! * The *current history* is the timeline that the cluster used last, with its ancestors up to their forks.
+//! * A *successor* is a cluster that has replaced this one in a major upgrade.
+
+mod wal;
 
 use super::calendar::CalendarPeriod;
 use super::policy::RetentionPolicy;
 use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
 use crate::backup::chains::Chains;
 use crate::retention::pins::{DrillProof, Pin};
-use crate::wal::inventory::{Inventory, SegmentRange, ranges_from_numbers};
+use crate::wal::inventory::{Inventory, SegmentRange};
 use pg_formats::TimelineId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,15 +83,6 @@ pub enum KeepReason {
     NeededBy(String),
 }
 
-impl KeepReason {
-    fn opens_restore_window(&self) -> bool {
-        matches!(
-            self,
-            KeepReason::Last | KeepReason::Within | KeepReason::BeginsWindow | KeepReason::Newest
-        )
-    }
-}
-
 /// A backup that the policy keeps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct KeptBackup {
@@ -99,18 +103,6 @@ pub struct ExpiredWal {
     #[serde(flatten)]
     pub span: SegmentRange,
     pub stored_bytes: u64,
-}
-
-impl ExpiredWal {
-    fn of(inventory: &Inventory, span: SegmentRange) -> ExpiredWal {
-        let sizes = inventory
-            .sizes
-            .range((span.timeline, span.first)..=(span.timeline, span.last));
-        ExpiredWal {
-            span,
-            stored_bytes: sizes.map(|(_, bytes)| bytes).sum(),
-        }
-    }
 }
 
 /// The backups and WAL to keep and to expire.
@@ -164,24 +156,14 @@ pub fn decide(policy: &RetentionPolicy, input: &RetentionInput<'_>) -> Retention
     decision
 }
 
-struct WalSelection {
-    expired: Vec<ExpiredWal>,
-    needed: Vec<SegmentRange>,
-}
-
-impl WalSelection {
-    /// Expires only the WAL that `other` expires too, and needs the WAL that either needs.
-    fn also_keep(&mut self, other: WalSelection, inventory: &Inventory) {
-        let expired_by_other = Vec::from_iter(other.expired.iter().map(|it| it.span));
-        let mut expired_by_both = Vec::new();
-        for ExpiredWal { span, .. } in &self.expired {
-            let kept_by_other = span.without(&expired_by_other);
-            let common = span.without(&kept_by_other).into_iter();
-            expired_by_both.extend(common.map(|span| ExpiredWal::of(inventory, span)));
-        }
-        self.expired = expired_by_both;
-        self.needed.extend(other.needed);
-    }
+/// Ranks the backups of one calendar period. The fields are compared in this order, and the greatest value wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Preference {
+    is_in_current_history: bool,
+    is_reliable: bool,
+    is_full: bool,
+    ended_ms: i64,
+    id: String,
 }
 
 /// Collects the reasons to keep each backup.
@@ -352,43 +334,41 @@ impl<'a> Selector<'a> {
         }
     }
 
-    /// Keeps one backup in each of the last `count` calendar periods that have any. Prefers the current timeline
-    /// history, then reliable backups, then full ones, then the newest.
+    /// Keeps the best backup in each of the last `count` calendar periods that have any.
     fn keep_one_per_period(&mut self, period_kind: CalendarPeriod, count: u32, reason: &KeepReason) {
-        let mut best: BTreeMap<i64, &BackupMetadata> = BTreeMap::new();
-        let is_preferred = |one: &BackupMetadata, other: &BackupMetadata| {
-            let rank = |entry: &BackupMetadata| {
-                let full = entry.parent.is_none();
-                (
-                    self.is_in_current_history(entry),
-                    self.is_reliable(entry),
-                    full,
-                    entry.ended_ms,
-                )
-            };
-            (rank(one), &one.id) > (rank(other), &other.id)
-        };
-        for entry in self.restorable.iter().copied() {
-            let best_so_far = best.entry(period_kind.index_of(entry.ended_ms)).or_insert(entry);
-            if is_preferred(entry, best_so_far) {
-                *best_so_far = entry;
-            }
-        }
-        // A period in which an upgraded cluster has a backup is already represented, and uses up part of `count`.
-        let successor_periods: BTreeSet<i64> = self
-            .input
-            .successors
-            .iter()
-            .map(|entry| period_kind.index_of(entry.ended_ms))
-            .collect();
+        let mut best = self.best_by_period(period_kind);
+        // A period in which a successor has a backup is already represented, and uses up part of `count`.
+        let successors = self.input.successors.iter();
+        let successor_periods =
+            BTreeSet::from_iter(successors.map(|entry| period_kind.index_of(entry.ended_ms)));
         best.retain(|period, _| !successor_periods.contains(period));
         let count = usize::try_from(count)
             .unwrap_or(usize::MAX)
             .saturating_sub(successor_periods.len());
-        let newest = best.values().rev().take(count);
-        let newest: Vec<String> = newest.map(|entry| entry.id.clone()).collect();
-        for id in newest {
-            self.keep(&id, reason.clone());
+        for entry in best.values().rev().take(count) {
+            self.keep(&entry.id, reason.clone());
+        }
+    }
+
+    /// Returns the restorable backup with the highest `Preference` in each period, by the period's index.
+    fn best_by_period(&self, period_kind: CalendarPeriod) -> BTreeMap<i64, &'a BackupMetadata> {
+        let mut best: BTreeMap<i64, &'a BackupMetadata> = BTreeMap::new();
+        for entry in self.restorable.iter().copied() {
+            let best_so_far = best.entry(period_kind.index_of(entry.ended_ms)).or_insert(entry);
+            if self.preference(entry) > self.preference(best_so_far) {
+                *best_so_far = entry;
+            }
+        }
+        best
+    }
+
+    fn preference(&self, entry: &BackupMetadata) -> Preference {
+        Preference {
+            is_in_current_history: self.is_in_current_history(entry),
+            is_reliable: self.is_reliable(entry),
+            is_full: entry.parent.is_none(),
+            ended_ms: entry.ended_ms,
+            id: entry.id.clone(),
         }
     }
 
@@ -402,24 +382,25 @@ impl<'a> Selector<'a> {
         }
     }
 
-    /// Keeps incomplete backups whose missing WAL may still be archived.
     fn keep_awaiting_wal(&mut self) {
-        let since = self.input.now_ms.saturating_sub(WAL_WAIT_MS);
-        let newest = self.restorable.last().map(|entry| entry.ended_ms);
-        let waiting = self.input.backups.iter().filter(|entry| {
-            // The WAL is still expected if the backup is recent, or if no restorable backup is as new.
-            let may_arrive = entry.ended_ms > since || newest.is_none_or(|newest| newest < entry.ended_ms);
-            may_arrive
-                && !entry.missing_wal(self.input.inventory).is_empty()
-                && !self
-                    .input
-                    .inventory
-                    .is_superseded_without_wal(entry, self.input.backups)
-        });
-        let waiting: Vec<String> = waiting.map(|entry| entry.id.clone()).collect();
-        for id in waiting {
-            self.keep(&id, KeepReason::WaitingForWal);
+        for entry in self.input.backups {
+            if self.awaits_wal(entry) {
+                self.keep(&entry.id, KeepReason::WaitingForWal);
+            }
         }
+    }
+
+    /// Returns whether the backup lacks WAL that may still be archived.
+    fn awaits_wal(&self, entry: &BackupMetadata) -> bool {
+        let is_recent = entry.ended_ms > self.input.now_ms.saturating_sub(WAL_WAIT_MS);
+        let newest_restorable = self.restorable.last();
+        let is_newest = newest_restorable.is_none_or(|newest| newest.ended_ms < entry.ended_ms);
+        if !is_recent && !is_newest {
+            return false;
+        }
+        let inventory = self.input.inventory;
+        !entry.missing_wal(inventory).is_empty()
+            && !inventory.is_superseded_without_wal(entry, self.input.backups)
     }
 
     fn keep_running(&mut self) {
@@ -442,119 +423,4 @@ impl<'a> Selector<'a> {
         let existing: BTreeSet<&str> = self.input.backups.iter().map(|entry| entry.id.as_str()).collect();
         self.reasons.retain(|id, _| existing.contains(id.as_str()));
     }
-
-    /// Returns the expired WAL and the needed ranges.
-    ///
-    /// Every kept backup needs the WAL that makes it consistent. A backup that is kept as `Last`, `Within`,
-    /// `BeginsWindow` or `Newest` also *opens a restore window*: it needs all later WAL, on every timeline that it can
-    /// reach.
-    ///
-    /// A segment expires if no kept backup needs it and it was archived before the horizon: the start time of the
-    /// oldest backup that opens a restore window. Segments archived later may belong to a timeline whose history file
-    /// has not arrived yet.
-    fn select_wal(&self) -> WalSelection {
-        let inventory = self.input.inventory;
-        let mut needed = Vec::new();
-        for entry in self.input.backups {
-            if self.reasons.contains_key(&entry.id) {
-                needed.extend(entry.required_wal(inventory));
-            }
-        }
-        let mut openers = self.restorable.clone();
-        openers.retain(|entry| self.opens_restore_window(entry));
-        needed.extend(reachable_wal(&openers, inventory));
-        let needed = SegmentRange::merge(needed);
-        let expired = match openers.iter().map(|entry| entry.begun_ms).min() {
-            Some(horizon_ms) => unneeded_wal_before(horizon_ms, &needed, inventory),
-            // Without a horizon, no WAL is known to be unneeded.
-            None if self.input.successors.is_empty() => Vec::new(),
-            // All WAL of a cluster that an upgrade has replaced counts as old enough.
-            None => unneeded_wal_before(i64::MAX, &needed, inventory),
-        };
-        WalSelection { expired, needed }
-    }
-
-    fn opens_restore_window(&self, entry: &BackupMetadata) -> bool {
-        let reasons = self.reasons.get(&entry.id);
-        reasons.is_some_and(|reasons| reasons.iter().any(KeepReason::opens_restore_window))
-    }
-}
-
-/// Returns the segments outside `needed` that were archived before `horizon_ms`.
-fn unneeded_wal_before(horizon_ms: i64, needed: &[SegmentRange], inventory: &Inventory) -> Vec<ExpiredWal> {
-    let mut expired_wal = Vec::new();
-    for (timeline, numbers) in &inventory.segments {
-        let is_old_enough = |number: &u64| {
-            let written = inventory.written_ms.get(&(*timeline, *number));
-            written.is_some_and(|written| *written < horizon_ms)
-        };
-        let whole = SegmentRange {
-            timeline: *timeline,
-            first: 0,
-            last: u64::MAX,
-        };
-        let unneeded = whole.without(needed).into_iter();
-        let unneeded = unneeded
-            .flat_map(|span| numbers.range(span.first..=span.last))
-            .filter(is_old_enough);
-        let spans = ranges_from_numbers(*timeline, unneeded).into_iter();
-        expired_wal.extend(spans.map(|span| ExpiredWal::of(inventory, span)));
-    }
-    expired_wal
-}
-
-/// Backups, grouped by the timelines on which they start and end.
-type BackupGroups<'a> = BTreeMap<(TimelineId, TimelineId), Vec<&'a BackupMetadata>>;
-
-/// Returns the WAL that a recovery from any of `backups` can replay, on every timeline that it can reach.
-fn reachable_wal(backups: &[&BackupMetadata], inventory: &Inventory) -> Vec<SegmentRange> {
-    let groups = group_earliest_backups(backups, inventory);
-    let mut targets = inventory.timelines();
-    targets.extend(backups.iter().map(|it| it.timeline));
-    let mut reachable = Vec::new();
-    for target in targets {
-        reachable.extend(wal_leading_to(target, &groups, inventory));
-    }
-    reachable
-}
-
-/// Groups `backups` by their timelines. To save work, omits a backup if its group has one that starts and stops no
-/// later, because that one reaches all the same WAL.
-fn group_earliest_backups<'a>(backups: &[&'a BackupMetadata], inventory: &Inventory) -> BackupGroups<'a> {
-    let mut groups: BackupGroups<'a> = BTreeMap::new();
-    for &backup in backups {
-        let timelines = (backup.start_timeline(inventory), backup.timeline);
-        let group = groups.entry(timelines).or_default();
-        let is_redundant = group
-            .iter()
-            .any(|it| it.start <= backup.start && it.stop <= backup.stop);
-        if !is_redundant {
-            group.push(backup);
-        }
-    }
-    groups
-}
-
-/// Returns the WAL that recoveries from the backups in `groups` replay on their way to the timeline `target`.
-fn wal_leading_to(target: TimelineId, groups: &BackupGroups<'_>, inventory: &Inventory) -> Vec<SegmentRange> {
-    let mut replayed = Vec::new();
-    // For each timeline, the segment from which `replayed` already has the whole path to `target`.
-    let mut covered_from: BTreeMap<TimelineId, u64> = BTreeMap::new();
-    for ((start_timeline, _), group) in groups {
-        for backup in group {
-            let first_segment = inventory.segment_number(backup.start);
-            let is_covered = covered_from
-                .get(start_timeline)
-                .is_some_and(|from| *from <= first_segment);
-            if is_covered || !backup.can_reach(inventory, target) {
-                continue;
-            }
-            let ranges = inventory.recovery_ranges(*start_timeline, backup.start, target);
-            for range in ranges.unwrap_or_default() {
-                covered_from.insert(range.timeline, range.first);
-                replayed.push(range);
-            }
-        }
-    }
-    replayed
 }

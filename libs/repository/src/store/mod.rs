@@ -8,6 +8,7 @@ pub(super) mod cloud;
 pub(super) mod early_flush;
 mod empty_directories;
 pub(super) mod io_timeout;
+mod listing;
 pub(super) mod permissions;
 pub(super) mod retry;
 mod upload;
@@ -16,7 +17,6 @@ use crate::config::{RepositoryConfig, StoreLocation};
 use crate::error::{ConnectError, Error};
 use bytes::Bytes;
 use clients::Clients;
-use futures::StreamExt;
 use io_timeout::{CallLimiter, IoTimeoutError, probe_directory};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
@@ -35,9 +35,6 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Linux 6.18 with ext4.
 pub(crate) const WRITE_MAX: usize = 1 << 20;
 
-/// The number of listing entries per page, which matches what the stores return.
-const LIST_PAGE_SIZE: usize = 1000;
-
 /// The outcome of a create-if-absent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CreateOutcome {
@@ -47,6 +44,15 @@ pub(crate) enum CreateOutcome {
     Exists,
 }
 
+/// The result of one attempt at a create-if-absent.
+enum CreateAttempt {
+    Created,
+    /// The store has rejected the write because of another object with that key.
+    KeyTaken(Error),
+    /// The request has failed or timed out, but may have taken effect.
+    Unknown(Error),
+}
+
 /// An object in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedObject {
@@ -54,15 +60,6 @@ pub struct ListedObject {
     pub bytes: u64,
     /// When the object was written, in Unix milliseconds by the store's clock.
     pub modified_ms: i64,
-}
-
-/// The state of a listing that survives a failed attempt.
-#[derive(Default)]
-struct ListingCursor {
-    /// The key of the last object that was visited.
-    last_key: Option<Path>,
-    /// The failed attempts since that object.
-    attempts: Attempts,
 }
 
 /// A connection to the directory or bucket of one repository.
@@ -188,34 +185,39 @@ impl Store {
 
     /// Durably creates an object, unless the key already exists.
     pub(crate) async fn create(&self, key: &str, object: Bytes) -> Result<CreateOutcome, Error> {
-        use object_store::Error::{AlreadyExists, Precondition};
         // An attempt whose reply was lost may have succeeded.
         let mut may_have_written = false;
         let mut attempts = Attempts::default();
         loop {
-            let error = match self.put("create", key, object.clone(), PutMode::Create).await {
-                Ok(Ok(())) => return Ok(CreateOutcome::New),
-                Ok(Err(AlreadyExists { .. } | Precondition { .. })) if !self.remote => {
-                    return Ok(CreateOutcome::Exists);
-                }
+            let error = match self.try_create(key, object.clone()).await {
+                CreateAttempt::Created => return Ok(CreateOutcome::New),
+                CreateAttempt::KeyTaken(_) if !self.remote => return Ok(CreateOutcome::Exists),
                 // In a bucket, the existing object may be from an earlier attempt, or may still be being written.
-                Ok(Err(error @ (AlreadyExists { .. } | Precondition { .. }))) => match self.get(key).await? {
+                CreateAttempt::KeyTaken(error) => match self.get(key).await? {
                     Some(existing) if may_have_written && existing == object => {
                         return Ok(CreateOutcome::New);
                     }
                     Some(_) => return Ok(CreateOutcome::Exists),
-                    None => self.store_error("create", key)(error),
+                    None => error,
                 },
-                Ok(Err(error)) => {
+                CreateAttempt::Unknown(error) => {
                     may_have_written = true;
-                    self.store_error("create", key)(error)
-                }
-                Err(timeout) => {
-                    may_have_written = true;
-                    timeout
+                    error
                 }
             };
             attempts.wait(self, error).await?;
+        }
+    }
+
+    async fn try_create(&self, key: &str, object: Bytes) -> CreateAttempt {
+        use object_store::Error::{AlreadyExists, Precondition};
+        match self.put("create", key, object, PutMode::Create).await {
+            Ok(Ok(())) => CreateAttempt::Created,
+            Ok(Err(error @ (AlreadyExists { .. } | Precondition { .. }))) => {
+                CreateAttempt::KeyTaken(self.store_error("create", key)(error))
+            }
+            Ok(Err(error)) => CreateAttempt::Unknown(self.store_error("create", key)(error)),
+            Err(timeout) => CreateAttempt::Unknown(timeout),
         }
     }
 
@@ -308,77 +310,6 @@ impl Store {
             self.request("read", key, async move { inner.head(&path).await })
         };
         Ok(self.retry(attempt).await?.map(ListedObject::from))
-    }
-
-    /// Lists every object under `prefix`, sorted by key.
-    pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<ListedObject>, Error> {
-        let mut found = Vec::new();
-        self.list_each(prefix, |object| found.push(object)).await?;
-        found.sort_by(|a, b| a.key.cmp(&b.key));
-        Ok(found)
-    }
-
-    /// Calls `visit` with every object under `prefix`, in any order. The timeout applies to each page.
-    pub(crate) async fn list_each(
-        &self,
-        prefix: &str,
-        mut visit: impl FnMut(ListedObject),
-    ) -> Result<(), Error> {
-        let mut cursor = ListingCursor::default();
-        while let Err(error) = self.continue_listing(prefix, &mut cursor, &mut visit).await {
-            cursor.attempts.wait(self, error).await?;
-        }
-        Ok(())
-    }
-
-    /// Makes one attempt to visit the objects after `cursor`, and advances it.
-    async fn continue_listing(
-        &self,
-        prefix: &str,
-        cursor: &mut ListingCursor,
-        visit: &mut impl FnMut(ListedObject),
-    ) -> Result<(), Error> {
-        let (inner, path) = self.client_and_path(prefix);
-        // Only buckets are retried, and they list in the order of the keys.
-        let objects = match &cursor.last_key {
-            Some(last_key) => inner.list_with_offset(Some(&path), last_key),
-            None => inner.list(Some(&path)),
-        };
-        let mut pages = objects.ready_chunks(LIST_PAGE_SIZE);
-        loop {
-            // The future must own the stream, so it hands the stream back together with the page.
-            let next = async move {
-                let page = pages.next().await;
-                Ok((pages, page))
-            };
-            let answer = self.with_timeout(self.timeout, "list", prefix, next).await?;
-            let (remaining_pages, page) = answer.map_err(self.store_error("list", prefix))?;
-            pages = remaining_pages;
-            let Some(page) = page else { return Ok(()) };
-            for meta in page {
-                let meta = match meta {
-                    Ok(meta) => meta,
-                    Err(error) => return Err(self.store_error("list", prefix)(error)),
-                };
-                cursor.last_key = Some(meta.location.clone());
-                cursor.attempts = Attempts::default();
-                visit(meta.into());
-            }
-        }
-    }
-
-    /// Lists the names of the directories directly under `prefix`.
-    pub(crate) async fn list_dirs(&self, prefix: &str) -> Result<Vec<String>, Error> {
-        let attempt = || async {
-            let (inner, path) = self.client_and_path(prefix);
-            let listing = async move { inner.list_with_delimiter(Some(&path)).await };
-            let answer = self.with_timeout(self.timeout, "list", prefix, listing).await?;
-            answer.map_err(self.store_error("list", prefix))
-        };
-        let dirs = self.retry(attempt).await?.common_prefixes;
-        let mut names = Vec::from_iter(dirs.iter().filter_map(|dir| dir.filename().map(str::to_owned)));
-        names.sort();
-        Ok(names)
     }
 
     /// Deletes an object. Succeeds if it does not exist.

@@ -85,6 +85,13 @@ pub enum PutOutcome {
     Superseded(WalDamage),
 }
 
+/// How an archived object compares with the local file.
+#[derive(PartialEq, Eq)]
+enum Stored {
+    Same,
+    Different { hash: String },
+}
+
 /// A verified file from the archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchedWal {
@@ -195,35 +202,40 @@ impl Repository {
     pub async fn put_wal(&self, file: &WalFileContent, source: &WalSource) -> Result<PutOutcome, Error> {
         let key = file.key(source);
         // Check first. On all nodes but the fastest the object already exists, and a check is cheaper than compressing.
-        match self.stored_hash_if_different(&key, file).await {
-            Ok(differing_hash) => return self.handle_existing(differing_hash, &key, file, source).await,
-            Err(error) if error.is_missing() => {}
-            // The object exists but is damaged, so try to replace it with this file.
-            Err(error @ Error::Damaged { .. }) => {
-                return match self.repair_wal(&key, file, source).await? {
-                    RepairOutcome::Done(stored) => Ok(stored),
-                    // Other content than this file's is stored, or has been chosen as the replacement.
-                    RepairOutcome::OtherContent(archived_hash) => {
-                        self.handle_existing(Some(archived_hash), &key, file, source)
-                            .await
-                    }
-                    // The object has since become intact or been deleted. Report the original error, so that the caller
-                    // retries.
-                    RepairOutcome::NotNeeded => Err(error),
-                };
-            }
-            Err(error) => return Err(error),
+        match self.compare_stored(&key, file).await {
+            Ok(Stored::Same) => Ok(PutOutcome::AlreadyStored),
+            Ok(Stored::Different { hash }) => self.handle_different(hash, &key, file, source).await,
+            Err(error) if error.is_missing() => self.create_and_confirm(&key, file, source).await,
+            Err(error @ Error::Damaged { .. }) => match self.repair_wal(&key, file, source).await? {
+                RepairOutcome::Done(stored) => Ok(stored),
+                // Other content than this file's is stored, or has been chosen as the replacement.
+                RepairOutcome::OtherContent(hash) => self.handle_different(hash, &key, file, source).await,
+                // The object has since become intact or been deleted. Report the original error, so that the caller
+                // retries.
+                RepairOutcome::NotNeeded => Err(error),
+            },
+            Err(error) => Err(error),
         }
-        let (created, bytes) = self.create_wal_object(key.clone(), file, source).await?;
+    }
+
+    /// Stores a file that was not archived when it was checked.
+    async fn create_and_confirm(
+        &self,
+        key: &str,
+        file: &WalFileContent,
+        source: &WalSource,
+    ) -> Result<PutOutcome, Error> {
+        let (created, bytes) = self.create_wal_object(key.to_owned(), file, source).await?;
         // Confirm the result, whatever the store replied, because the server recycles the file afterward.
-        let differing_hash = match self.stored_hash_if_different(&key, file).await {
-            Err(error) if error.is_missing() => return Err(self.lost_write_error(&key)),
-            differing_hash => differing_hash?,
+        let stored = match self.compare_stored(key, file).await {
+            Err(error) if error.is_missing() => return Err(self.lost_write_error(key)),
+            stored => stored?,
         };
-        match (created, &differing_hash) {
-            (CreateOutcome::New, None) => Ok(PutOutcome::Written(bytes)),
-            // Another node has created the object meanwhile, or the stored content differs.
-            _ => self.handle_existing(differing_hash, &key, file, source).await,
+        match stored {
+            Stored::Same if created == CreateOutcome::New => Ok(PutOutcome::Written(bytes)),
+            // Another node has created the object meanwhile.
+            Stored::Same => Ok(PutOutcome::AlreadyStored),
+            Stored::Different { hash } => self.handle_different(hash, key, file, source).await,
         }
     }
 
@@ -248,9 +260,11 @@ impl Repository {
             .incarnation
             .quarantine(&name.to_string(), &source.node, &file.hash);
         self.create_wal_object(key.clone(), &file, source).await?;
-        match self.stored_hash_if_different(&key, &file).await? {
-            None => Ok(key),
-            Some(_) => Err(self.damaged(&key, "content does not match the hash in its name")),
+        match self.compare_stored(&key, &file).await? {
+            Stored::Same => Ok(key),
+            Stored::Different { .. } => {
+                Err(self.damaged(&key, "content does not match the hash in its name"))
+            }
         }
     }
 
@@ -259,37 +273,31 @@ impl Repository {
     /// # Errors
     /// Fails if the store is unavailable or the object is damaged.
     pub async fn has_wal(&self, file: &WalFileContent, source: &WalSource) -> Result<bool, Error> {
-        match self.stored_hash_if_different(&file.key(source), file).await {
-            Ok(differing_hash) => Ok(differing_hash.is_none()),
+        match self.compare_stored(&file.key(source), file).await {
+            Ok(stored) => Ok(stored == Stored::Same),
             Err(error) if error.is_missing() => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Compares the object `key` with the file. Returns `None` if they match, and otherwise the object's hash. A
-    /// missing object is an error.
-    async fn stored_hash_if_different(
-        &self,
-        key: &str,
-        file: &WalFileContent,
-    ) -> Result<Option<String>, Error> {
+    /// Compares the object `key` with the file. A missing object is an error.
+    async fn compare_stored(&self, key: &str, file: &WalFileContent) -> Result<Stored, Error> {
         let header = self.header(key).await?;
-        let same = header.hash == *file.hash && header.bytes == file.content.len() as u64;
-        Ok((!same).then_some(header.hash))
+        if header.hash == *file.hash && header.bytes == file.content.len() as u64 {
+            return Ok(Stored::Same);
+        }
+        Ok(Stored::Different { hash: header.hash })
     }
 
-    /// Handles an object that already exists. `archived_hash` is its hash if its content differs from the file's.
-    async fn handle_existing(
+    /// Handles an existing object whose content differs from the file's.
+    async fn handle_different(
         &self,
-        archived_hash: Option<String>,
+        archived_hash: String,
         key: &str,
         file: &WalFileContent,
         source: &WalSource,
     ) -> Result<PutOutcome, Error> {
-        let Some(archived_hash) = archived_hash else {
-            return Ok(PutOutcome::AlreadyStored);
-        };
-        // The contents differ. That can be resolved if one of the two copies is damaged.
+        // The conflict can be resolved if one of the two copies is damaged.
         if let Some(resolved) = self.resolve_conflict(key, file, source).await? {
             return Ok(resolved);
         }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::chain;
+use crate::wal::inventory::Inventory;
 use crate::wal::inventory::tests::{MIB, inventory_with};
 
 // Segments are 1 MiB in these tests. `inventory_with` takes the archived segments as (timeline, segment numbers),

@@ -2,8 +2,11 @@
 
 use super::source_file::tests::page;
 use super::*;
-use crate::backup::backup_metadata::backups;
+use crate::backup::backup_metadata::{BackupMetadata, backups};
+use crate::backup::blocks::MANIFEST;
 use crate::backup::control_file::tests::control_file;
+use crate::backup::manifest::{Manifest, WalRange};
+use crate::backup::tar::EntryKind;
 use crate::backup::{BackupIdentity, BlockReuse};
 use crate::chain;
 use crate::error::Refusal;

@@ -83,8 +83,7 @@ impl Worker {
         while let Some(batch) = next_batch()? {
             let mut spare_bytes = GROWTH_BYTES;
             for (position, work) in batch.steps {
-                // Without any bytes, this only checks whether the backup was canceled.
-                job.pace(0)?;
+                job.check_not_canceled()?;
                 let entry = &job.entries[position];
                 match work {
                     Work::Header => self.add_header(entry, job.begun_seconds)?,
@@ -119,6 +118,9 @@ impl Worker {
         let job = Arc::clone(&self.job);
         let (entry, state) = (&job.entries[position], &source.state);
         let is_first_piece = range.start == 0;
+        if self.reuse_if_unchanged(position, state, &range) {
+            return Ok(());
+        }
         let mut piece = Piece {
             entry: position,
             range: range.clone(),
@@ -126,21 +128,6 @@ impl Worker {
             combined: false,
             state: is_first_piece.then(|| state.clone()),
         };
-        if let Some(stored) = &job.context.stored
-            && let Some(stamp) = &state.stamp
-            && let Some(in_parent) = stored.unchanged(&entry.path, stamp)
-        {
-            job.meter.lock().unchanged_bytes += range.end - range.start;
-            if is_first_piece {
-                self.report.pieces.push(Piece {
-                    range: 0..state.bytes,
-                    crc32c: in_parent.source.crc32c,
-                    combined: in_parent.combined,
-                    ..piece
-                });
-            }
-            return Ok(());
-        }
         let reopened = if is_first_piece {
             let opened_entry = Entry {
                 mode: state.mode,
@@ -159,6 +146,29 @@ impl Worker {
         }
         self.report.pieces.push(piece);
         Ok(())
+    }
+
+    /// Returns whether the file has the same stamp as in the parent backup, so that `range` need not be read. The
+    /// worker with the first range then reports the whole file as one piece.
+    fn reuse_if_unchanged(&mut self, position: usize, state: &FileState, range: &Range<u64>) -> bool {
+        let job = &self.job;
+        let (Some(stored), Some(stamp)) = (&job.context.stored, &state.stamp) else {
+            return false;
+        };
+        let Some(in_parent) = stored.unchanged(&job.entries[position].path, stamp) else {
+            return false;
+        };
+        job.meter.lock().unchanged_bytes += range.end - range.start;
+        if range.start == 0 {
+            self.report.pieces.push(Piece {
+                entry: position,
+                range: 0..state.bytes,
+                crc32c: in_parent.source.crc32c,
+                combined: in_parent.combined,
+                state: Some(state.clone()),
+            });
+        }
+        true
     }
 
     /// Reads, verifies and stores the range of `piece`, and updates its `crc32c` and `combined`.

@@ -4,6 +4,7 @@
 //! `PG_...` directory that pgctl renamed with a suffix such as `.diverged-x`. It does not make a location occupied.
 
 use super::*;
+use crate::backup::backup_metadata::BackupMetadata;
 
 fn tablespace_at(oid: u32, location: &str) -> Tablespace {
     Tablespace {

@@ -9,7 +9,7 @@ use crate::backup::backup_metadata::{BackupMetadata, MetadataCheck, backups_to_d
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::restore::planner::WindowTimes;
+use crate::restore::window_times::WindowTimes;
 use crate::retention::pins::{DrillProof, Pin, drill_proofs, pins};
 use crate::retention::selection::ExpiredWal;
 use crate::retention::{RestoreWindow, RetentionDecision, RetentionInput, RetentionPolicy, decide, windows};

@@ -1,29 +1,27 @@
-//! Marks expired backups, and deletes (sweeps) those that are due.
+//! Marks expired backups, and deletes (sweeps) those that are due. A deletion has these steps:
 //!
-//! A backup passes through two markers. A tombstone schedules its deletion after the grace period. A deletion marker
-//! announces that the deletion has begun, so that no writer can add a pin (an exemption from retention) or an
-//! incremental backup unnoticed.
+//! 1. `mark` creates a *tombstone*, which schedules the deletion after the grace period.
+//! 2. `sweep` creates a *deletion marker*, so that no writer can add a pin (an exemption from retention) or an
+//!    incremental backup unnoticed.
+//! 3. The submodule `final_check` verifies that the backup is still not needed. Otherwise the deletion is deferred.
+//! 4. The metadata is deleted. A backup counts as *finished* only while it has metadata.
+//! 5. `delete_remains` deletes the content, and finally both markers.
 //!
 //! In the report, `going` lists the backups to delete, and `rescued` the marked ones that are retained after all.
-//!
-//! A backup is *finished* once it has metadata, which is written last and deleted first. An *attempt* is one run of a
-//! backup's writer. It creates a marker object, because it may reuse the blocks of its parent backup and those of
-//! earlier attempts at the same backup. Such blocks must not be deleted.
 
-use super::snapshot::{RetentionSnapshot, damaged_metadata};
+mod final_check;
+
+use super::snapshot::RetentionSnapshot;
 use super::{DeferredDeletion, DeletionSummary, ExpiringBackup, ExpiryReport, Tombstone};
-use crate::backup::attempts::attempts;
-use crate::backup::backup_metadata::{MetadataCheck, backups_to_delete_from};
 use crate::error::Error;
 use crate::format::envelope::Kind;
 use crate::format::key_owners::KeyOwner;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::retention::pins::{drill_proofs, pins};
 use crate::retention::{RetentionInput, RetentionPolicy, decide};
 use crate::store::{CreateOutcome, ListedObject};
 use futures::StreamExt;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -38,47 +36,6 @@ const ABANDONED_DELETION_MS: i64 = 3_600_000;
 
 /// Returns the IDs of the finished backups that may be deleted.
 type Deletable<'a> = &'a (dyn Fn(&RetentionInput<'_>) -> BTreeSet<String> + Sync);
-
-/// The state of the repository after the deletions of a batch were announced.
-struct FinalCheck {
-    /// Maps each finished backup to its parent.
-    finished: BTreeMap<String, Option<String>>,
-    /// The finished backups that may still be deleted.
-    deletable: BTreeSet<String>,
-    /// Maps the backups whose blocks a running backup reuses to the ID of that backup.
-    reused: BTreeMap<String, String>,
-}
-
-impl FinalCheck {
-    /// Returns why a backup must be kept after all, if it must.
-    fn reason_to_keep(&self, expiring: &ExpiringBackup) -> Option<String> {
-        let id = &expiring.backup;
-        let (had_metadata, has_metadata) = (expiring.finished, self.finished.contains_key(id));
-        if had_metadata && self.is_parent(id) {
-            return Some("an incremental backup depends on the backup".to_owned());
-        }
-        match (had_metadata, has_metadata) {
-            // A concurrent run has deleted the metadata, and the remaining objects must still be deleted.
-            (true, false) => None,
-            (true, true) if !self.deletable.contains(id) => {
-                Some("the backup is now pinned or retained by the policy".to_owned())
-            }
-            (false, true) => Some("the backup has since finished".to_owned()),
-            (true, true) | (false, false) => self.reason_to_keep_blocks(id),
-        }
-    }
-
-    fn is_parent(&self, id: &str) -> bool {
-        self.finished.values().flatten().any(|parent| parent == id)
-    }
-
-    fn reason_to_keep_blocks(&self, id: &str) -> Option<String> {
-        let running = self.reused.get(id)?;
-        Some(format!(
-            "unfinished backup \"{running}\" uses its blocks, and may still be running"
-        ))
-    }
-}
 
 /// Returns a reason to defer a deletion whose marker was created at `begun`, if it is too old to be relied on.
 fn time_limit_exceeded(begun: Instant) -> Option<String> {
@@ -219,15 +176,14 @@ impl Sweeper<'_> {
             let id = &expiring.backup;
             let too_slow = time_limit_exceeded(begun);
             if let Some(why) = check.reason_to_keep(expiring).or(too_slow) {
-                let is_parent_of_running_backup = expiring.finished && check.reused.contains_key(id);
-                self.has_spared_parent |= is_parent_of_running_backup;
+                self.has_spared_parent |= check.is_parent_of_running_backup(expiring);
                 self.defer(id, why, marker).await?;
                 continue;
             }
             if expiring.finished {
                 self.repository.delete(&self.incarnation.backup(id)).await?;
-                // This backup no longer protects its parent, which may follow in the batch.
-                check.finished.remove(id);
+                // The parent of this backup may follow in the batch.
+                check.forget(id);
                 self.deleted.objects += 1;
             }
             without_metadata.push(id);
@@ -283,75 +239,6 @@ impl Sweeper<'_> {
             self.repository.delete(&mark.key(self.incarnation, id)).await?;
         }
         Ok(())
-    }
-
-    /// Reads what may have changed since `snapshot`: the running and finished backups, the pins and the drill results.
-    async fn final_check(
-        &self,
-        snapshot: &RetentionSnapshot,
-        deletable: Deletable<'_>,
-    ) -> Result<FinalCheck, Error> {
-        let (repository, incarnation) = (self.repository, self.incarnation);
-        // The attempts come first, because a writer withdraws its marker after it has written the metadata.
-        let reused = self.reused_backups(snapshot).await?;
-        let (current, damaged) =
-            backups_to_delete_from(repository, incarnation, MetadataCheck::MayUseCache).await?;
-        if let Some(id) = damaged.difference(&snapshot.damaged).next() {
-            return Err(damaged_metadata(repository, incarnation, id));
-        }
-        // A successful restore drill can make the policy retain the tested backup.
-        let (pins, proofs) = (
-            pins(repository, incarnation).await?,
-            drill_proofs(repository, incarnation).await?,
-        );
-        Ok(FinalCheck {
-            deletable: deletable(&RetentionInput {
-                backups: &current,
-                pins: &pins,
-                proofs: &proofs,
-                ..snapshot.input(self.now_ms)
-            }),
-            finished: current.into_iter().map(|it| (it.id, it.parent)).collect(),
-            reused,
-        })
-    }
-
-    /// Returns the backups that were not finished in `snapshot` or have appeared since, except those that this run has
-    /// deleted.
-    async fn unfinished_ids(&self, snapshot: &RetentionSnapshot) -> Result<BTreeSet<String>, Error> {
-        let directories = self
-            .repository
-            .store
-            .list_dirs(&self.incarnation.backups())
-            .await?;
-        let mut ids = BTreeSet::from_iter(directories);
-        let finished = snapshot.backups.iter().map(|it| &it.id);
-        for known in finished.chain(&self.deleted.backups) {
-            ids.remove(known);
-        }
-        Ok(ids)
-    }
-
-    /// Maps each backup whose blocks a running backup may reuse to the ID of that running backup.
-    async fn reused_backups(&self, snapshot: &RetentionSnapshot) -> Result<BTreeMap<String, String>, Error> {
-        let ids = self.unfinished_ids(snapshot).await?;
-        let mut reused = BTreeMap::new();
-        for id in ids {
-            let last_write_ms = snapshot.unfinished.get(&id).map(|it| it.newest_ms);
-            let was_running = snapshot.may_be_running(&id, self.now_ms);
-            for attempt in attempts(self.repository, self.incarnation, &id).await? {
-                let began_after_snapshot = last_write_ms.is_none_or(|ms| attempt.begun_ms > ms);
-                if began_after_snapshot {
-                    // The new attempt may resume a backup that seemed abandoned, and so reuse that backup's own blocks.
-                    reused.insert(id.clone(), id.clone());
-                }
-                let may_be_running = began_after_snapshot || was_running;
-                if may_be_running && let Some(parent) = attempt.parent {
-                    reused.insert(parent, id.clone());
-                }
-            }
-        }
-        Ok(reused)
     }
 
     /// Deletes the remains of a backup whose metadata is gone: its content, data keys and expired pins, and finally its

@@ -168,22 +168,17 @@ impl RestoreDisk {
                 advise(&file, runs, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
             }
             for run in runs {
-                // First keep what the destination already has, and then look for the remaining blocks in the seed.
-                let mut differing = vec![run.clone()];
-                if self.is_delta {
-                    differing = compare_blocks(run, &file, &mut buffer).differing;
-                }
-                for run in differing {
-                    let Some(seed) = &seed else {
-                        missing.push(run);
-                        continue;
-                    };
-                    let in_seed = compare_blocks(&run, seed, &mut buffer);
-                    // Copy the seed's whole range. The blocks that differ are fetched and overwritten later.
-                    file.write_all_at(in_seed.content, run.file_range().start)
-                        .map_err(with_path(path))?;
-                    missing.extend(in_seed.differing);
-                }
+                let differing = match self.is_delta {
+                    true => compare_blocks(run, &file, &mut buffer).differing,
+                    false => vec![run.clone()],
+                };
+                let to_fetch = match &seed {
+                    Some(seed) => {
+                        copy_from_seed(&differing, seed, &file, &mut buffer).map_err(with_path(path))?
+                    }
+                    None => differing,
+                };
+                missing.extend(to_fetch);
             }
         }
         Ok(missing)
@@ -224,6 +219,18 @@ impl RestoreDisk {
         }
         Ok(Ok(()))
     }
+}
+
+/// Copies `runs` from `seed` to `destination`. Returns the blocks that the seed lacks or has with other content.
+fn copy_from_seed(runs: &[Run], seed: &File, destination: &File, buffer: &mut [u8]) -> io::Result<Vec<Run>> {
+    let mut missing = Vec::new();
+    for run in runs {
+        let in_seed = compare_blocks(run, seed, buffer);
+        // Copy the seed's whole range. The blocks that differ are fetched and overwritten later.
+        destination.write_all_at(in_seed.content, run.file_range().start)?;
+        missing.extend(in_seed.differing);
+    }
+    Ok(missing)
 }
 
 /// Reads the blocks of `run` from the part, and checks their hashes.
