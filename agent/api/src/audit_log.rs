@@ -87,8 +87,7 @@ impl AuditLog {
 
     /// Returns the newest `limit` requests since `unix_ms`, oldest first. Blocks on the disk.
     pub fn since(&self, unix_ms: u64, limit: usize) -> io::Result<Vec<AuditRecord>> {
-        let mut records: Vec<AuditRecord> = Vec::new();
-        let mut positions = BTreeMap::new();
+        let mut requests = Requests::default();
         for path in [rotated(&self.path), self.path.clone()] {
             let file = match File::open(&path) {
                 Ok(file) => file,
@@ -101,22 +100,36 @@ impl AuditLog {
                 let Some(record) = record.filter(|record| record.at_unix_ms >= unix_ms) else {
                     continue;
                 };
-                // The two records of a request share one position in the result, and the final outcome replaces
-                // `started`.
-                let next = records.len();
-                let position = record
-                    .id
-                    .clone()
-                    .map_or(next, |id| *positions.entry(id).or_insert(next));
-                if position == next {
-                    records.push(record);
-                } else if record.outcome != STARTED {
-                    records[position] = record;
-                }
+                requests.add(record);
             }
         }
+        let mut records = requests.records;
         let excess = records.len().saturating_sub(limit);
         Ok(records.split_off(excess))
+    }
+}
+
+/// One record for each request, in the order of their first records.
+#[derive(Default)]
+struct Requests {
+    records: Vec<AuditRecord>,
+    /// The index into `records`, by record ID.
+    positions: BTreeMap<String, usize>,
+}
+
+impl Requests {
+    /// Adds a record. A request's final outcome replaces its `started` record.
+    fn add(&mut self, record: AuditRecord) {
+        if let Some(id) = &record.id {
+            if let Some(&position) = self.positions.get(id) {
+                if record.outcome != STARTED {
+                    self.records[position] = record;
+                }
+                return;
+            }
+            self.positions.insert(id.clone(), self.records.len());
+        }
+        self.records.push(record);
     }
 }
 
