@@ -9,24 +9,23 @@
 //! `worker` is the session that runs the step, and `agent` is the agent's monitoring session. The *ledger* is the table
 //! that records the progress of each step.
 
-use super::job::{Job, StepFailure};
-use super::ledger;
-use super::lock_monitor;
-use super::lock_queue::LockQueue;
-use super::sql::Db;
-use super::step_state::{self, IndexState, Removal, index_state};
+mod long_statement;
+mod progress;
+
+use crate::job::{Job, StepFailure};
+use crate::lock_queue::LockQueue;
+use crate::sql::Db;
+use crate::step_state::{self, IndexState, index_state};
+use crate::{ledger, lock_monitor};
 use agent_core::cluster::{RolloutStep, StepClass, StepReport};
 use agent_core::rollout::{SqlErrorClass, classify_sqlstate};
 use agent_ports::SqlError;
-use pg_client::{Row, RowError};
-use std::time::{Duration, Instant};
+use long_statement::{Interruption, run_monitored};
+use progress::{PartialEffect, RemainingWork, missing_object_error, partial_effect, remaining_work};
+use std::time::Instant;
 
-/// How often to report a statement's progress and check for cancellation.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of attempts for a statement that fails with a deadlock.
 const MAX_DEADLOCK_ATTEMPTS: u32 = 5;
-/// How long to wait for a canceled statement to return.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Executes step `number` of the rollout. `started_earlier` is true if an earlier attempt recorded its start in the
 /// ledger.
@@ -43,13 +42,15 @@ pub(super) async fn execute(
     let mut report = job.new_report();
     // On the first attempt, the catalogs show the state from before the step. A missing object is then an error, and an
     // identical index is not this step's work.
-    if !started_earlier && let Some(why) = missing_object_error(&worker, step).await? {
-        return Err(StepFailure::Rejected(why));
-    }
-    if !started_earlier && matches!(index_state(&worker, &step.class).await?, IndexState::Done) {
-        worker.rows(&ledger::mark_preexisting_sql(job, number)).await?;
-        report.note = "the index already existed with the same definition".to_owned();
-        return Ok(report);
+    if !started_earlier {
+        if let Some(why) = missing_object_error(&worker, step).await? {
+            return Err(StepFailure::Rejected(why));
+        }
+        if matches!(index_state(&worker, &step.class).await?, IndexState::Done) {
+            worker.rows(&ledger::mark_preexisting_sql(job, number)).await?;
+            report.note = "the index already existed with the same definition".to_owned();
+            return Ok(report);
+        }
     }
     worker.rows(&ledger::mark_started_sql(job, number)).await?;
     let queue = LockQueue::new(job, agent, &worker, step).await?;
@@ -161,107 +162,6 @@ async fn clean_up_rejected_step(
     Ok(())
 }
 
-/// The next action that a step needs.
-enum RemainingWork {
-    /// The step is complete. The note explains why, in case no statement had to run.
-    Nothing(String),
-    /// Drop these leftover indexes of an interrupted attempt, then check again.
-    Remove(Vec<String>),
-    /// Run this SQL.
-    Run(String),
-}
-
-/// Inspects the system catalogs to decide what the step still has to do.
-async fn remaining_work(worker: &Db, step: &RolloutStep) -> Result<RemainingWork, StepFailure> {
-    let sql = step.sql.join("; ");
-    Ok(match &step.class {
-        StepClass::CreateIndex {
-            table,
-            if_exists: true,
-            ..
-        } if !step_state::exists(worker, table).await? => {
-            RemainingWork::Nothing("the table was dropped concurrently".to_owned())
-        }
-        StepClass::CreateIndex { .. } => match index_state(worker, &step.class).await? {
-            IndexState::Absent => RemainingWork::Run(sql),
-            IndexState::Done => RemainingWork::Nothing("an earlier attempt built the index".to_owned()),
-            IndexState::Invalid(name) => RemainingWork::Remove(vec![name]),
-            IndexState::Conflicting(definition) => {
-                return Err(StepFailure::Rejected(format!(
-                    "a different index with this name already exists: {definition}; choose another name, or drop that index first"
-                )));
-            }
-        },
-        StepClass::DropIndex { index, .. } if step_state::exists(worker, index).await? => {
-            RemainingWork::Run(sql)
-        }
-        StepClass::DropIndex { .. } => RemainingWork::Nothing("the index did not exist".to_owned()),
-        StepClass::Reindex { relation } => match step_state::reindex_leftovers(worker, relation).await? {
-            invalid_indexes if invalid_indexes.is_empty() => RemainingWork::Run(sql),
-            invalid_indexes => RemainingWork::Remove(invalid_indexes),
-        },
-        StepClass::Detach { parent, child } => {
-            match step_state::partition_removal(worker, parent, child).await? {
-                Removal::Done => RemainingWork::Nothing("the partition was already detached".to_owned()),
-                Removal::NotBegun => RemainingWork::Run(sql),
-                Removal::Pending => {
-                    RemainingWork::Run(format!("ALTER TABLE {parent} DETACH PARTITION {child} FINALIZE"))
-                }
-            }
-        }
-        StepClass::Outside | StepClass::Transaction | StepClass::Backfill { .. } => RemainingWork::Run(sql),
-    })
-}
-
-/// Returns an error message if a step that has not started yet would remove an object that does not exist.
-async fn missing_object_error(worker: &Db, step: &RolloutStep) -> Result<Option<String>, StepFailure> {
-    Ok(match &step.class {
-        StepClass::DropIndex {
-            index,
-            if_exists: false,
-        } if !step_state::exists(worker, index).await? => Some(format!("index {index} does not exist")),
-        StepClass::Detach { parent, child }
-            if step_state::partition_removal(worker, parent, child).await? == Removal::Done =>
-        {
-            Some(format!("table {child} is not a partition of {parent}"))
-        }
-        _ => None,
-    })
-}
-
-/// The reason why an interrupted step can no longer be reverted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PartialEffect {
-    /// The step has taken effect.
-    Done,
-    /// The step left an index that no query uses, or a partition that only some queries see.
-    MustComplete,
-}
-
-/// Returns how far a step got, after `drop_leftover_indexes` has run. `None` means that it had no effect.
-async fn partial_effect(worker: &Db, step: &RolloutStep) -> Result<Option<PartialEffect>, StepFailure> {
-    let effect_of = |removal: Removal| match removal {
-        Removal::NotBegun => None,
-        Removal::Pending => Some(PartialEffect::MustComplete),
-        Removal::Done => Some(PartialEffect::Done),
-    };
-    Ok(match &step.class {
-        StepClass::CreateIndex { .. } => match index_state(worker, &step.class).await {
-            Ok(IndexState::Done) => Some(PartialEffect::Done),
-            // The catalogs could not be read, so the effect is unknown.
-            Err(stop @ StepFailure::Indeterminate(_)) => return Err(stop),
-            // The index is absent, invalid or a different one, or the check was rejected.
-            _ => None,
-        },
-        StepClass::DropIndex { index, .. } => effect_of(step_state::index_removal(worker, index).await?),
-        StepClass::Detach { parent, child } => {
-            effect_of(step_state::partition_removal(worker, parent, child).await?)
-        }
-        // The catalogs do not show how far a reindex or any other statement got.
-        _ => None,
-    })
-}
-
 /// Cleans up or completes an aborted step so that nothing is left half done. Returns whether the step has taken effect.
 pub(super) async fn settle_aborted_step(
     job: &Job,
@@ -318,80 +218,4 @@ async fn drop_indexes(
         result?;
     }
     Ok(())
-}
-
-/// The reason why a statement did not complete.
-enum Interruption {
-    Error(SqlError),
-    Canceled,
-}
-
-/// Runs a long statement, reports its progress, and cancels it if the rollout is aborted. Also returns the longest
-/// observed wait of another session, in milliseconds.
-async fn run_monitored(job: &Job, worker: &Db, agent: &Db, sql: &str) -> (Result<(), Interruption>, u64) {
-    lock_monitor::measure_stall(agent, worker.pid, run_until_aborted(job, worker, agent, sql)).await
-}
-
-async fn run_until_aborted(job: &Job, worker: &Db, agent: &Db, sql: &str) -> Result<(), Interruption> {
-    let statement = worker.run(sql);
-    tokio::pin!(statement);
-    loop {
-        tokio::select! {
-            biased;
-            result = &mut statement => return result.map(drop).map_err(Interruption::Error),
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-        }
-        match job.ensure_not_aborted() {
-            Ok(()) => report_progress(job, agent, worker.pid).await,
-            Err(StepFailure::Canceled) => {
-                let cancel = format!("SELECT pg_cancel_backend({})", worker.pid);
-                if let Err(error) = agent.rows(&cancel).await {
-                    return Err(Interruption::Error(error));
-                }
-                // If the statement does not return, its session is terminated before the next attempt.
-                let _ = tokio::time::timeout(CANCEL_TIMEOUT, &mut statement).await;
-                return Err(Interruption::Canceled);
-            }
-            Err(
-                StepFailure::Indeterminate(message)
-                | StepFailure::Rejected(message)
-                | StepFailure::Blocked(message),
-            ) => {
-                return Err(Interruption::Error(SqlError { code: None, message }));
-            }
-        }
-    }
-}
-
-/// Shows the progress of an index build in the status. It is only informational, so errors are ignored.
-async fn report_progress(job: &Job, agent: &Db, pid: i32) {
-    let sql = format!(
-        "SELECT p.phase, p.lockers_done, p.lockers_total, p.blocks_done, p.blocks_total, \
-         (SELECT a.application_name || ' (pid ' || a.pid || ', transaction of ' || \
-         round(extract(epoch FROM clock_timestamp() - a.xact_start)) || ' s)' FROM pg_stat_activity a \
-         WHERE a.pid = p.current_locker_pid) AS awaited_session \
-         FROM pg_stat_progress_create_index p WHERE p.pid = {pid}"
-    );
-    if let Ok(Some(row)) = agent.optional_row(&sql).await
-        && let Ok(detail) = describe_progress(&row)
-    {
-        job.update_status(|status| status.detail = detail);
-    }
-}
-
-fn describe_progress(row: &Row) -> Result<String, RowError> {
-    let mut detail: String = row.get("phase")?;
-    let blocks_total: u64 = row.get("blocks_total")?;
-    if blocks_total > 0 {
-        let blocks_done: u64 = row.get("blocks_done")?;
-        detail.push_str(&format!(", {blocks_done} of {blocks_total} blocks"));
-    }
-    if let Some(session) = row.get::<Option<String>>("awaited_session")? {
-        let lockers_done: u64 = row.get("lockers_done")?;
-        let lockers_total: u64 = row.get("lockers_total")?;
-        detail.push_str(&format!(
-            ", {lockers_done}/{lockers_total} transactions, currently waiting for {session}"
-        ));
-    }
-    Ok(detail)
 }

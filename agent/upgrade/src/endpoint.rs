@@ -1,7 +1,8 @@
 //! A server that the routines of a major upgrade work on, so that a rehearsal runs the same code as the upgrade.
 
 use super::error::UpgradeError;
-use super::primary::{Primary, query_without_timeout};
+use super::primary::Primary;
+use super::query::query_without_timeout;
 use agent_postgres::{LocalServer, Login, Session};
 use pg_client::catalog::{DATABASES, Database};
 
@@ -21,10 +22,10 @@ impl<'a> Endpoint<'a> {
         }
     }
 
-    /// See [`Primary::login`].
+    /// See [`crate::cluster_server::ClusterServer::login`].
     pub fn login(self, database: &str, owner: &str) -> Login<'a> {
         match self {
-            Endpoint::Primary(primary) => primary.login(database, owner),
+            Endpoint::Primary(primary) => primary.server.login(database, owner),
             Endpoint::Local(server) => server.login(database),
         }
     }

@@ -11,7 +11,9 @@
 //! * `cutover`: switches clients to the new cluster or back, and copies or reports everything other than rows.
 //! * `finish`: the final backup, the cleanup, and the replacement of the old cluster.
 //! * `pg_upgrade`: the offline method, during which clients wait.
-//! * `primary`: finds either cluster's primary and opens sessions.
+//! * `agents`: requests to the new cluster's agents.
+//! * `cluster_server`, `query`: sessions with a server of either cluster, and the queries in them.
+//! * `primary`: finds either cluster's primary.
 //! * `endpoint`: such a primary, or a server on this node.
 //! * `poolers`: the connection poolers, which a cutover pauses.
 //! * `promotion`: the history of either cluster.
@@ -23,6 +25,8 @@
 //!   one's. A cutover is therefore a single entry in one log.
 //! * The agent's management of its server, including promotions, never waits for this module.
 
+mod agents;
+mod cluster_server;
 mod cutover;
 mod endpoint;
 mod error;
@@ -34,6 +38,7 @@ mod plan;
 mod poolers;
 mod primary;
 mod promotion;
+mod query;
 mod replication;
 mod service;
 mod steps;

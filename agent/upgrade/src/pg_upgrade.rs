@@ -11,6 +11,7 @@
 //! `Successor::progress` tells how far this node has come: `NotStarted`, `Initialized` (ready for `pg_upgrade`),
 //! `Converted` (`pg_upgrade` has succeeded), or `Installed` (handed to the new agent).
 
+use super::agents::fetch_new_cluster;
 use super::cutover::extension_updates::{self, UpdateMode};
 use super::cutover::losses::{self, RESTRICTED_REFRESH_VERSION, RefreshTrial};
 use super::cutover::reconcile::{Difference, describe, require_accepted};
@@ -20,7 +21,7 @@ use super::executor::UpgradeExecutor;
 use super::find_bin_dir;
 use super::plan::method::Method;
 use super::plan::rehearsal::Rehearsal;
-use super::primary::{fetch_new_cluster, query_without_timeout};
+use super::query::query_without_timeout;
 use agent_core::cluster::{TransferMode, UPGRADE_OPTIONS_LEVEL, UpgradePhase, UpgradeRequest};
 use agent_core::ids::NodeId;
 use agent_core::view::{ClusterView, PgObservation, Server};

@@ -20,11 +20,12 @@
 //! # Why production does not wait
 //!
 //! A read holds only `ACCESS SHARE`, for one block range. A watchdog cancels it as soon as DDL or replay waits for it
-//! ([`server`]).
+//! ([`watchdog`]).
 
 mod error;
 mod indexes;
-pub(crate) mod primary;
+pub(crate) mod messages;
+mod primary;
 pub(crate) mod remote;
 pub(crate) mod replica;
 pub(crate) mod report;
@@ -33,6 +34,7 @@ pub(crate) mod server;
 mod snapshot;
 pub(crate) mod standby;
 mod tables;
+mod watchdog;
 
 pub(crate) use error::CompareError;
 

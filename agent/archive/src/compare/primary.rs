@@ -4,27 +4,28 @@
 //! 1. It opens the *pin*, a transaction that keeps the row versions of the following snapshots from being removed.
 //! 2. It takes a snapshot of each database, and then notes the WAL position *P*. A replica that has replayed to P can
 //!    read with the same snapshots.
-//! 3. It sends a digest of each range of table blocks, until the time budget is used up. The next comparison continues
-//!    at the `TablePosition` where this one has stopped.
+//! 3. It sends a digest of each range of table blocks (`scan`), until the time budget is used up. The next comparison
+//!    continues at the `TablePosition` where this one has stopped.
 //!
 //! Sequences ignore snapshots, so they are read before P and, for a drill, again after it. `control` is a superuser's
 //! session that holds no snapshot.
+//!
+//! Each database passes through three types: `Opened` before step 1, `Held` during step 2, and `Ready` for step 3.
 
+mod scan;
+
+use super::messages::{Position, Purpose, Reading, Request};
 use super::server::{Reader, Server, Session};
-use super::snapshot::Snapshot;
-use super::tables::{Blocks, Digest, Relation, SEQUENCES, SequenceValue, TABLES, Table};
+use super::tables::{Relation, SEQUENCES, SequenceValue};
 use super::{CompareError, role};
 use crate::Archive;
 use crate::local_server::MAINTENANCE_DATABASE;
 use agent_core::cluster::TablePosition;
 use pg_client::catalog::{DATABASES, Database};
-use pg_formats::{Lsn, TimelineId};
-use serde::{Deserialize, Serialize};
+use scan::Scan;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// The blocks that one query reads, which is 16 MiB by default.
-const RANGE_BLOCKS: u32 = 2048;
 /// Each database needs a connection from the start. A comparison takes at most this many, and a quarter of the free
 /// ones.
 const MAX_DATABASES: usize = 32;
@@ -35,75 +36,11 @@ const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
 /// How long after the budget a standby may still use the snapshot.
 pub(super) const STANDBY_GRACE: Duration = Duration::from_secs(60);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Purpose {
-    /// Read several databases, and complete the WAL segment so that it is archived.
-    Drill,
-    /// Read one database, and keep its snapshot until the caller leaves.
-    Standby,
-    /// Read only the sequences of one database, without a snapshot.
-    Sequences,
-}
-
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Request {
-    pub purpose: Purpose,
-    /// Where the previous comparison has stopped.
-    pub from: TablePosition,
-    /// How long tables may be read.
-    pub budget: Duration,
-}
-
-/// The position P, and the transaction that is open there.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Position {
-    pub timeline: TimelineId,
-    pub lsn: Lsn,
-    /// A position after the record at which a recovery to `lsn` stops.
-    pub end: Lsn,
-    /// The pin's transaction ID.
-    pub pin: u32,
-}
-
-/// What the primary has read. Sequences and ranges belong to the preceding database.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Reading {
-    /// Precedes the first database.
-    Position(Position),
-    Database {
-        oid: u32,
-        name: String,
-        snapshot: Snapshot,
-        pin: u32,
-    },
-    /// The logged value of a sequence before P and, for a drill, after it.
-    Sequence {
-        relation: Relation,
-        before: i128,
-        after: Option<i128>,
-        /// The value last returned at the time of `before`. Absent from agents of 0.4.0.
-        #[serde(default)]
-        last_value: Option<i128>,
-    },
-    Range {
-        table: Table,
-        blocks: Blocks,
-        digest: Digest,
-        /// Whether DDL since the snapshot may have changed how the values are printed.
-        names_changed: bool,
-    },
-    NotCompared {
-        at: TablePosition,
-        text: String,
-    },
-    /// The last message. `next` is `None` at the end of the last database.
-    Finished {
-        next: Option<TablePosition>,
-    },
-}
-
 /// A sequence and its value before P.
-type SequenceReading = (Relation, Result<SequenceValue, CompareError>);
+struct SequenceReading {
+    relation: Relation,
+    before: Result<SequenceValue, CompareError>,
+}
 
 /// A database in which a snapshot is about to be taken.
 struct Opened {
@@ -148,6 +85,7 @@ pub(crate) async fn read(
     }
 }
 
+/// The primary's work for one request.
 struct Run<'a> {
     server: &'a Server,
     request: Request,
@@ -160,6 +98,7 @@ impl Run<'_> {
         drop(self.out.send(reading).await);
     }
 
+    /// Tells the replica that `object` is not compared. Table 0 stands for the whole database.
     async fn skip(&self, database: u32, table: u32, object: String, why: &CompareError) {
         let at = TablePosition {
             database,
@@ -208,16 +147,16 @@ impl Run<'_> {
             position.end = position.end.min(control.value("SELECT pg_switch_wal()").await?);
         }
         self.send(Reading::Position(position)).await;
-        self.read_within_budget(databases, pin, next).await;
+        Scan::start(self, pin).read_databases(databases, next).await;
         Ok(())
     }
 
     /// Sends the sequences that could be read, without a snapshot.
     async fn send_sequences(&self, opened: Vec<Opened>) {
         for database in opened {
-            for (relation, value) in database.sequences {
-                if let Ok(value) = value {
-                    self.send(sequence_reading(relation, value, None)).await;
+            for SequenceReading { relation, before } in database.sequences {
+                if let Ok(before) = before {
+                    self.send(sequence_reading(relation, before, None)).await;
                 }
             }
         }
@@ -264,7 +203,7 @@ impl Run<'_> {
             sequences,
         } = database;
         let mut readings = Vec::new();
-        for (relation, before) in sequences {
+        for SequenceReading { relation, before } in sequences {
             let after = match self.request.purpose {
                 Purpose::Drill => {
                     let rows = reader.query(&relation.logged_value_query()).await;
@@ -286,41 +225,6 @@ impl Run<'_> {
             name,
             reader,
             sequences: readings,
-        }
-    }
-
-    /// Reads the tables, and sends the last message. `next` is the position after `databases`. For a standby, the
-    /// snapshot is then kept until the grace period ends.
-    async fn read_within_budget(&self, databases: Vec<Ready>, pin: u32, mut next: Option<TablePosition>) {
-        let deadline = Instant::now() + self.request.budget;
-        let mut reader_for_standby = None;
-        for (index, database) in databases.into_iter().enumerate() {
-            let Ready {
-                oid,
-                name,
-                reader,
-                sequences,
-            } = database;
-            if index > 0 && Instant::now() >= deadline {
-                next = Some(start_of(oid));
-                break;
-            }
-            let stopped_at = self
-                .read_database(oid, &name, &reader, pin, sequences, deadline)
-                .await;
-            reader_for_standby = (self.request.purpose == Purpose::Standby).then_some(reader);
-            match stopped_at {
-                Ok(None) => {}
-                Ok(at @ Some(_)) => {
-                    next = at;
-                    break;
-                }
-                Err(why) => self.skip_database(oid, &name, &why).await,
-            }
-        }
-        self.send(Reading::Finished { next }).await;
-        if reader_for_standby.is_some() {
-            tokio::time::sleep_until((deadline + STANDBY_GRACE).into()).await;
         }
     }
 
@@ -368,7 +272,8 @@ impl Run<'_> {
         let relations = session.query(SEQUENCES).await?.read(Relation::from_row)?;
         for relation in relations {
             let rows = session.query(&relation.logged_value_query()).await;
-            sequences.push((relation, rows.and_then(SequenceValue::from_rows)));
+            let before = rows.and_then(SequenceValue::from_rows);
+            sequences.push(SequenceReading { relation, before });
         }
         Ok(Opened {
             oid,
@@ -377,95 +282,6 @@ impl Run<'_> {
             sequences,
         })
     }
-
-    /// Reads at least one range. Returns where to continue, unless the database was read to its end.
-    async fn read_database(
-        &self,
-        database: u32,
-        name: &str,
-        reader: &Reader,
-        pin: u32,
-        sequences: Vec<Reading>,
-        deadline: Instant,
-    ) -> Result<Option<TablePosition>, CompareError> {
-        let from = self.request.from.max(start_of(database));
-        // This query also proves that the snapshot was still held after P.
-        let mut relations = reader.query(TABLES).await?.read(Relation::from_row)?;
-        relations.retain(|relation| relation.oid >= from.table);
-        self.send(Reading::Database {
-            oid: database,
-            name: name.to_owned(),
-            snapshot: reader.snapshot.clone(),
-            pin,
-        })
-        .await;
-        for sequence in sequences {
-            self.send(sequence).await;
-        }
-        for (index, relation) in relations.into_iter().enumerate() {
-            let at = from.max(TablePosition {
-                database,
-                table: relation.oid,
-                block: 0,
-            });
-            if index > 0 && Instant::now() >= deadline {
-                return Ok(Some(at));
-            }
-            let object = relation.describe("table", name);
-            match self.read_table(reader, relation, at.block, deadline).await {
-                Ok(None) => {}
-                Ok(Some(block)) => return Ok(Some(TablePosition { block, ..at })),
-                Err(why) => {
-                    self.skip(database, at.table, object, &why).await;
-                    // Without the snapshot, the remaining tables are left to the next comparison.
-                    if has_lost_snapshot(reader).await {
-                        let table = at.table.saturating_add(1);
-                        return Ok(Some(TablePosition {
-                            database,
-                            table,
-                            block: 0,
-                        }));
-                    }
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    /// Reads at least one range. Returns the next block, unless the table was read to its end.
-    async fn read_table(
-        &self,
-        reader: &Reader,
-        relation: Relation,
-        mut first: u32,
-        deadline: Instant,
-    ) -> Result<Option<u32>, CompareError> {
-        let (table, size) = Table::load(reader, relation).await?;
-        loop {
-            let end = first.checked_add(RANGE_BLOCKS).filter(|end| *end < size);
-            let blocks = Blocks { first, end };
-            let digest = table.digest(reader, blocks).await;
-            if table.relation.is_redefined(reader).await? {
-                return Err(CompareError::Redefined);
-            }
-            let range = Reading::Range {
-                digest: digest?,
-                names_changed: table.names_changed(reader).await?,
-                table: table.clone(),
-                blocks,
-            };
-            self.send(range).await;
-            match end {
-                Some(end) if Instant::now() < deadline => first = end,
-                _ => return Ok(end),
-            }
-        }
-    }
-}
-
-/// The watchdog terminates a session whose snapshot blocks another process. Even an empty query then fails.
-async fn has_lost_snapshot(reader: &Reader) -> bool {
-    reader.query("SELECT").await.is_err()
 }
 
 fn sequence_reading(relation: Relation, before: SequenceValue, after: Option<i128>) -> Reading {

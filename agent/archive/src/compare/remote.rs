@@ -1,7 +1,8 @@
 //! Carries a comparison's request to the primary's agent, and the readings back. The messages are JSON.
 
 use super::CompareError;
-use super::primary::{self, Reading, Request};
+use super::messages::{Reading, Request};
+use super::primary;
 use crate::Archive;
 use proto::archive::DigestMessage;
 use proto::archive::archive_client::ArchiveClient;

@@ -1,11 +1,12 @@
-//! The sessions that one comparison opens on one server (see the parent module), and the watchdog that cancels them as
-//! soon as they block another process.
+//! The sessions that one comparison opens on one server (see the parent module). `watched` runs them under a
+//! watchdog, which cancels them as soon as they block another process.
 //!
 //! A `Session` runs plain queries, and a `Reader` keeps one snapshot. The *pin* is the primary's open transaction that
 //! keeps the snapshot's row versions from being removed. The *anchor* is the replica's transaction whose exported
 //! snapshot file is rewritten to import the primary's.
 
 use super::snapshot::Snapshot;
+use super::watchdog::watch;
 use super::{CompareError, role};
 use crate::Archive;
 use crate::error::FileError;
@@ -17,13 +18,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-const WATCH_INTERVAL: Duration = Duration::from_millis(20);
-/// `DROP DATABASE` and `CREATE DATABASE` wait five seconds for sessions to end, without a wait event. So the locks are
-/// also read after this many intervals without any waiter.
-const INTERVALS_PER_LOCK_CHECK: u32 = 25;
-
-/// The wait events of a replay that waits for a session.
-const CONFLICTS: &str = "'RecoveryConflictSnapshot', 'RecoveryConflictTablespace'";
 /// The settings of all sessions, besides the usual overrides.
 const SETTINGS: [&str; 8] = [
     "row_security=off",
@@ -80,19 +74,25 @@ impl Server {
     /// Opens a superuser's session, which must not read a user's table.
     pub(super) async fn connect(&self, database: &str) -> Result<Session, CompareError> {
         // An index expression can depend on the database's output formats.
-        let target = self.target.clone().keeping(self.major, &[Group::Output]);
+        let target = self.target_overriding_all_but(Group::Output);
         self.open(target.with_settings(&["lc_messages=C"]), database)
             .await
     }
 
+    /// Opens a read-only session, as the comparison role on the versions that support it.
     pub(super) async fn connect_to_read(&self, database: &str) -> Result<Session, CompareError> {
-        let target = self.target.clone().keeping(self.major, &[Group::Privileged]);
+        let target = self.target_overriding_all_but(Group::Privileged);
         let target = target.with_settings(&["lc_monetary=C", "default_transaction_read_only=on"]);
         let target = match self.major >= role::SINCE_MAJOR {
             true => target.with("user", COMPARE_ROLE),
             false => target.with_settings(&["lc_messages=C"]),
         };
         self.open(target, database).await
+    }
+
+    /// Returns connection options that override the database's and the role's settings, except those in `kept`.
+    fn target_overriding_all_but(&self, kept: Group) -> Target {
+        self.target.clone().keeping(self.major, &[kept])
     }
 
     async fn open(&self, target: Target, database: &str) -> Result<Session, CompareError> {
@@ -116,14 +116,12 @@ impl Server {
         snapshot: &Snapshot,
         pin: u32,
     ) -> Result<Reader, CompareError> {
-        let (anchor, session) = (
-            self.connect(database).await?,
-            self.connect_to_read(database).await?,
-        );
-        let (anchor_id, anchor_file) = anchor.export(self).await?;
-        let id = format!("{anchor_id}-C");
+        let anchor = self.connect(database).await?;
+        let session = self.connect_to_read(database).await?;
+        let exported = anchor.export(self).await?;
+        let id = format!("{}-C", exported.id);
         let path = self.data_dir.join("pg_snapshots").join(&id);
-        os_account::write(&path, snapshot.file_for(&anchor_file, pin)?).map_err(FileError::at(&path))?;
+        os_account::write(&path, snapshot.file_for(&exported.file, pin)?).map_err(FileError::at(&path))?;
         let import = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}; SAVEPOINT unlocked",
             pg_quote::literal(&id)
@@ -150,61 +148,11 @@ impl Server {
     }
 }
 
-/// Cancels a read whose lock another process waits for. Terminates a session whose snapshot or connection is waited
-/// for, as by `CREATE INDEX CONCURRENTLY`, `DROP DATABASE` or replay.
-async fn watch(session: Session, name: String, mut ended: oneshot::Receiver<()>) {
-    let ours = format!(
-        "SELECT pid, datid, backend_xmin, query FROM pg_stat_activity WHERE application_name = {} \
-         AND usename IN (session_user, '{COMPARE_ROLE}') AND pid <> pg_backend_pid()",
-        pg_quote::literal(&name)
-    );
-    // Reading `pg_locks` briefly stops the lock manager, so it is done only if some process waits.
-    let waiters = format!(
-        "SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event IN ('relation', 'virtualxid', {CONFLICTS}) LIMIT 1"
-    );
-    let give_way = give_way_query(&ours);
-    for round in (0..INTERVALS_PER_LOCK_CHECK).cycle() {
-        if tokio::time::timeout(WATCH_INTERVAL, &mut ended).await.is_ok() {
-            break;
-        }
-        let checked = match session.query(&waiters).await {
-            Ok(rows) if round == 0 || !rows.is_empty() => session.query(&give_way).await,
-            other => other,
-        };
-        if let Err(error) = checked {
-            tracing::warn!(%error, "could not check whether a comparison blocks other sessions");
-            break;
-        }
-    }
-    // A query continues after its client has left. This fails if the server has stopped, which ends the sessions too.
-    let terminate = format!("SELECT pg_terminate_backend(pid) FROM ({ours}) ours");
-    drop(session.query(&terminate).await);
-}
-
-/// Returns the query that cancels or terminates the blocking sessions among those that the query `ours` selects.
-fn give_way_query(ours: &str) -> String {
-    let blocks_table_lock = "SELECT pg_cancel_backend(held.pid) \
-        FROM held JOIN others USING (locktype, database, relation) \
-        WHERE locktype = 'relation' AND NOT others.granted AND others.mode = 'AccessExclusiveLock'";
-    let blocks_by_snapshot = "SELECT pg_terminate_backend(held.pid) FROM held JOIN others USING (virtualxid) \
-        WHERE NOT others.granted";
-    let blocks_by_connection = "SELECT pg_terminate_backend(ours.pid) \
-        FROM ours JOIN others ON others.objid = ours.datid \
-        WHERE others.classid = 'pg_database'::regclass AND others.mode IN ('ShareLock', 'AccessExclusiveLock')";
-    // PostgreSQL does not show whose snapshot replay waits for. It cannot be an imported one while the pin is open, and
-    // so holds back this server's `xmin`. An index check has a snapshot of its own.
-    let blocks_replay = format!(
-        "SELECT CASE WHEN query ~ 'bt_index_check' THEN pg_cancel_backend(pid) \
-         WHEN age(backend_xmin) > age(pg_snapshot_xmin(pg_current_snapshot())::xid) \
-         THEN pg_terminate_backend(pid) END FROM ours \
-         WHERE EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event IN ({CONFLICTS}))"
-    );
-    format!(
-        "WITH ours AS MATERIALIZED ({ours}), locks AS MATERIALIZED (SELECT * FROM pg_locks), \
-         held AS (SELECT * FROM locks WHERE granted AND pid IN (SELECT pid FROM ours)), \
-         others AS (SELECT * FROM locks WHERE pid NOT IN (SELECT pid FROM ours)) \
-         {blocks_table_lock} UNION ALL {blocks_by_snapshot} UNION ALL {blocks_by_connection} UNION ALL {blocks_replay}"
-    )
+/// The result of `pg_export_snapshot`.
+struct ExportedSnapshot {
+    id: String,
+    /// The contents of its file in `pg_snapshots`.
+    file: String,
 }
 
 /// A session whose `search_path` is `pg_catalog`.
@@ -223,19 +171,17 @@ impl Session {
         Ok(self.query(sql).await?.value()?)
     }
 
-    /// Begins a transaction, and returns the ID and the file of its snapshot.
-    async fn export(&self, server: &Server) -> Result<(String, String), CompareError> {
+    /// Begins a transaction, and exports its snapshot.
+    async fn export(&self, server: &Server) -> Result<ExportedSnapshot, CompareError> {
         let export = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT pg_export_snapshot(); SAVEPOINT unlocked";
         let id: String = self.value(export).await?;
         let path = server.data_dir.join("pg_snapshots").join(&id);
-        Ok((
-            id,
-            os_account::read_to_string(&path).map_err(FileError::at(&path))?,
-        ))
+        let file = os_account::read_to_string(&path).map_err(FileError::at(&path))?;
+        Ok(ExportedSnapshot { id, file })
     }
 
     pub(super) async fn into_reader(self, server: &Server) -> Result<Reader, CompareError> {
-        let snapshot = Snapshot::parse(&self.export(server).await?.1)?;
+        let snapshot = Snapshot::parse(&self.export(server).await?.file)?;
         Ok(Reader {
             session: self,
             snapshot,
@@ -243,7 +189,8 @@ impl Session {
     }
 }
 
-/// A session that keeps one snapshot, but no lock between its queries.
+/// A session that keeps one snapshot, but no lock between its queries. Its transaction sets the savepoint `unlocked`
+/// before it takes any table lock.
 pub(super) struct Reader {
     session: Session,
     pub snapshot: Snapshot,

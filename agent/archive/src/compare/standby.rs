@@ -1,7 +1,8 @@
 //! Compares this node's standby with the primary, one database at a time. Replay continues throughout.
 
 use super::CompareError;
-use super::primary::{Purpose, Reading, Request, STANDBY_GRACE};
+use super::messages::{Purpose, Reading, Request};
+use super::primary::STANDBY_GRACE;
 use super::remote::Readings;
 use super::replica::Replica;
 use super::report::{Findings, Subject};

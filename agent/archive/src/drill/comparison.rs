@@ -9,7 +9,7 @@ use super::temp_server::{PORT, TempServer};
 use super::temp_server_client::{TempServerClient, wait_for_pause, wait_for_recovery};
 use crate::Archive;
 use crate::compare::CompareError;
-use crate::compare::primary::{Position, Purpose, Reading, Request};
+use crate::compare::messages::{Position, Purpose, Reading, Request};
 use crate::compare::remote::Readings;
 use crate::compare::replica::Replica;
 use crate::compare::report::Findings;
@@ -85,6 +85,15 @@ pub(super) enum PrimaryData {
     NotRequested,
     Unavailable(CompareError),
     Read(Box<Reference>),
+}
+
+impl From<Result<Reference, CompareError>> for PrimaryData {
+    fn from(reading: Result<Reference, CompareError>) -> PrimaryData {
+        match reading {
+            Ok(reference) => PrimaryData::Read(Box::new(reference)),
+            Err(why) => PrimaryData::Unavailable(why),
+        }
+    }
 }
 
 /// A server whose recovery has ended.

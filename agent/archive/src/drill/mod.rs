@@ -11,6 +11,7 @@ mod comparison;
 pub(super) mod drill_target;
 mod error;
 mod result;
+mod space;
 mod steps;
 pub(super) mod temp_server;
 pub(super) mod temp_server_client;

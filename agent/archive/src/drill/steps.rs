@@ -7,27 +7,23 @@
 use super::comparison::{PrimaryData, read_primary, recover};
 use super::drill_target::{DrillTarget, choose, resolve};
 use super::error::DrillError;
+use super::space::check_free_space;
 use super::temp_server::{TempServer, pause_settings, promote_settings};
 use super::temp_server_client::TempServerClient;
 use super::{DrillResult, DrillScope, checks};
 use crate::Archive;
 use crate::compare::report::{Findings, Subject, is_different};
-use crate::disk_space::free_bytes;
 use crate::wal::command;
 use agent_core::api_states::DrillPhase;
 use agent_ports::Consensus;
 use pg_formats::Lsn;
 use repository::{
-    BackupMetadata, IncarnationKey, Inventory, Mark, Objection, RecoverySetup, RecoveryTarget, Repository,
-    RestorePlan, TablespaceMapping, chain, inventory, restore_into, restored_sizes, usable_backups,
+    BackupMetadata, IncarnationKey, Inventory, Mark, Objection, RecoverySetup, Repository, RestorePlan,
+    TablespaceMapping, chain, inventory, restore_into, restored_sizes, usable_backups,
 };
 use std::path::Path;
 use std::time::Instant;
 use tokio::sync::OwnedMutexGuard;
-use units::Size;
-
-/// The space that must remain free on the volume of the drill's temporary directory.
-const RESERVED_BYTES: u64 = 1 << 30;
 
 /// Where a drill reads its backup, and stores its result.
 pub(super) struct Source {
@@ -56,8 +52,8 @@ pub(super) async fn execute(
     on_phase: impl Fn(DrillPhase),
 ) -> Result<(), DrillError> {
     let choice = choose_backup(source, scope.which, result).await?;
-    let (backup, mut required_lsn) = (&choice.backup, choice.required_lsn);
-    result.set_plan(&choice.plan, required_lsn);
+    let backup = &choice.backup;
+    result.set_plan(&choice.plan, choice.required_lsn);
 
     let major = backup.server_version / 10_000;
     let mut temp_server = TempServer::create(&archive.config, archive.source.superuser(), major, lock)?;
@@ -73,26 +69,13 @@ pub(super) async fn execute(
     let subject = comparison_subject(backup, &backup_chain);
     let state = consensus.state();
     let start = Findings::continuing(&state, &subject);
-    let mut primary = PrimaryData::NotRequested;
-    if scope.compares {
+    let primary = if scope.compares {
         on_phase(DrillPhase::Comparing);
-        primary = match read_primary(archive, &state, &setup, start.from).await {
-            Ok(reference) => PrimaryData::Read(Box::new(reference)),
-            Err(why) => PrimaryData::Unavailable(why),
-        };
-    }
-    let settings = if let PrimaryData::Read(reference) = &primary {
-        setup.plan = &reference.plan;
-        setup.inventory = &reference.inventory;
-        required_lsn = reference.lsn;
-        result.set_plan(setup.plan, required_lsn);
-        // The files are restored already, but the new target can need more WAL.
-        check_free_space(&setup, 0)?;
-        pause_settings()
+        PrimaryData::from(read_primary(archive, &state, &setup, start.from).await)
     } else {
-        promote_settings(&setup.plan.target)
+        PrimaryData::NotRequested
     };
-    let plan = RestorePlan::clone(setup.plan);
+    let (goal, settings) = choose_goal(&mut setup, &primary, choice.required_lsn, result)?;
     temp_server.configure()?;
     setup.configure(&pgctl, None, settings)?;
 
@@ -109,15 +92,44 @@ pub(super) async fn execute(
     }
 
     on_phase(DrillPhase::Checking);
-    run_checks(
-        archive,
-        &temp_server,
-        &recovered.server,
-        &plan,
-        required_lsn,
-        result,
-    )
-    .await
+    run_checks(archive, &temp_server, &recovered.server, &goal, result).await
+}
+
+/// Where the recovery must end.
+struct Goal {
+    plan: RestorePlan,
+    /// Recovery must reach at least this position.
+    required_lsn: Lsn,
+}
+
+/// Server parameters and their values.
+type Settings = Vec<(&'static str, String)>;
+
+/// Returns the goal of the recovery, and the settings for it. If the primary was read, this changes `setup` to pause at
+/// the position of that reading. Otherwise the server is promoted at the target that was chosen with the backup.
+fn choose_goal<'a>(
+    setup: &mut RecoverySetup<'a>,
+    primary: &'a PrimaryData,
+    chosen_lsn: Lsn,
+    result: &mut DrillResult,
+) -> Result<(Goal, Settings), DrillError> {
+    let PrimaryData::Read(reference) = primary else {
+        let goal = Goal {
+            plan: RestorePlan::clone(setup.plan),
+            required_lsn: chosen_lsn,
+        };
+        return Ok((goal, promote_settings(&setup.plan.target)));
+    };
+    setup.plan = &reference.plan;
+    setup.inventory = &reference.inventory;
+    result.set_plan(setup.plan, reference.lsn);
+    // The files are restored already, but the new target can need more WAL.
+    check_free_space(setup, 0)?;
+    let goal = Goal {
+        plan: reference.plan.clone(),
+        required_lsn: reference.lsn,
+    };
+    Ok((goal, pause_settings()))
 }
 
 /// Describes the recovery of `choice` in the directory `data`.
@@ -182,12 +194,11 @@ async fn run_checks(
     archive: &Archive,
     temp_server: &TempServer,
     client: &TempServerClient,
-    plan: &RestorePlan,
-    required_lsn: Lsn,
+    goal: &Goal,
     result: &mut DrillResult,
 ) -> Result<(), DrillError> {
     let begun = Instant::now();
-    let reached = checks::check_position(client, plan, required_lsn, result).await?;
+    let reached = checks::check_position(client, &goal.plan, goal.required_lsn, result).await?;
     checks::check_data(archive, temp_server, client, reached, result).await?;
     result.checks_ms = elapsed_ms(begun);
     Ok(())
@@ -248,45 +259,4 @@ async fn restore(
 
 fn elapsed_ms(begun: Instant) -> u64 {
     u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Checks that the volume has space for `bytes` of restored data plus 20%, the WAL of the recovery, and
-/// `RESERVED_BYTES`.
-fn check_free_space(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), DrillError> {
-    let (dir, plan, archived) = (setup.data, setup.plan, setup.inventory);
-    let last_segment = match plan.target {
-        RecoveryTarget::Lsn(lsn) => archived.segment_number(lsn),
-        RecoveryTarget::Immediate => archived.segment_number(setup.backup.stop),
-        // For any other target, the last segment is not known in advance, so count all of them.
-        _ => u64::MAX,
-    };
-    // Recovery replays the archived segments on its path through the timelines, up to the target's segment. They need
-    // space of their own if they are copied for the server in advance.
-    let replayed = archived.sizes.iter().filter(|((timeline, number), _)| {
-        *number <= last_segment && plan.spans.iter().any(|span| span.contains(*timeline, *number))
-    });
-    let copied_wal_bytes = if setup.copies_wal() {
-        replayed.map(|(_, bytes)| bytes).sum()
-    } else {
-        0
-    };
-    let free = free_bytes(dir)?;
-    // Replayed WAL is recycled, so only a bounded amount is on disk at a time.
-    let recycled_wal_bytes = plan
-        .segments
-        .saturating_mul(archived.segment_bytes)
-        .min(RESERVED_BYTES);
-    let needed = bytes
-        .saturating_add(bytes / 5)
-        .saturating_add(recycled_wal_bytes)
-        .saturating_add(copied_wal_bytes)
-        .saturating_add(RESERVED_BYTES);
-    if free < needed {
-        return Err(DrillError::NoSpace {
-            dir: dir.to_owned(),
-            needed: Size(needed),
-            free: Size(free),
-        });
-    }
-    Ok(())
 }

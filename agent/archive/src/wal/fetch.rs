@@ -4,29 +4,25 @@
 //! a short-lived cache. A standby's request is answered from the cache, or fails so that the standby tries streaming
 //! and asks again. Only a standby that is catching up, and a rewind, wait for a fetch.
 //!
-//! The entry points are `fetch_for_standby` and `fetch_for_rewind`. Both use `start_fetch`, which runs `fetch`
-//! through a `ReadAhead`. Nothing is written to `pg_wal` in advance, because a standby usually streams instead.
+//! The entry points are `fetch_for_standby` and `fetch_for_rewind`. The cache is a `ReadAhead`, which holds the running
+//! and finished fetches by file name. `search` performs one fetch, and `history` serves timeline history files. Nothing
+//! is written to `pg_wal` in advance, because a standby usually streams instead.
 //!
 //! Invariant: WAL past a fork, the point where the cluster left a timeline, is never served.
 
+mod history;
+mod search;
+
+use super::fetch_policy::{FetchAction, FetchPolicy, SERVE_TIMEOUT};
+use super::local_wal;
+use super::peers::Peers;
 use crate::ArchiveConfig;
 use crate::cluster_view::ArchiveView;
 use crate::repositories::RepositorySet;
-use crate::wal::fetch_policy::{FetchAction, FetchPolicy, SERVE_TIMEOUT};
-use crate::wal::local_wal;
-use crate::wal::peers::Peers;
-use crate::wal::timeline_check::{TimelineStatus, classify_segment};
 use agent_ports::BackupSource;
 use agent_ports::wall_time::stamp;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId};
-use repository::{
-    Error, Fetch, FetchOutcome, IncarnationKey, ReadAhead, Repository, Segment, WalFileContent, WalName,
-    read_ahead_depth, repair_segment,
-};
-use std::collections::BTreeMap;
+use repository::{Error, Fetch, FetchOutcome, ReadAhead, Segment, WalName, read_ahead_depth};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use units::HumanDuration;
@@ -35,8 +31,6 @@ use units::HumanDuration;
 const READ_AHEAD_BYTES: u64 = 64 << 20;
 /// How often a waiting request checks that the node still follows a primary.
 const FOLLOW_CHECK_INTERVAL: Duration = Duration::from_millis(25);
-/// How long to wait for one repository before also trying the next.
-const HEDGE_DELAY: Duration = Duration::from_secs(3);
 /// How long a rewind may wait for a file.
 const REWIND_FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// If the server requests a complete local segment this many times in a row, the local copy is assumed to be unusable.
@@ -153,53 +147,6 @@ impl Fetcher {
         outcome
     }
 
-    /// Serves a history file only once all history files that lead to the cluster's timeline are available. The server
-    /// probes consecutive timeline numbers, stops at the first missing file, and follows the last one that it found.
-    fn history_for_standby(self: &Arc<Self>, timeline: TimelineId, view: &ArchiveView) -> Outcome {
-        let Some(history) = self.complete_history_after(timeline, view) else {
-            return Err(Arc::new(FetchError::BeingFetched));
-        };
-        if history.end_of(timeline).is_none() {
-            // The timeline number is unused, or was reserved for a promotion that never happened, so its file may not
-            // exist. Serve a placeholder.
-            return Ok(Some(Arc::new(TimelineHistory::PLACEHOLDER.as_bytes().to_vec())));
-        }
-        let name = WalName::History(timeline);
-        self.cached(name).map(Some).ok_or_else(|| {
-            self.start_fetch(name);
-            Arc::new(FetchError::BeingFetched)
-        })
-    }
-
-    /// Returns the history of the cluster's timeline, if it and the histories of all ancestors after `timeline` are
-    /// available. Starts fetching any that are not.
-    fn complete_history_after(
-        self: &Arc<Self>,
-        timeline: TimelineId,
-        view: &ArchiveView,
-    ) -> Option<TimelineHistory> {
-        let history = self.available_history(view.timeline)?;
-        let ancestors = history.switches.iter().map(|switch| switch.timeline);
-        // Counting visits every ancestor, so that all missing files start to be fetched at once.
-        let missing = ancestors
-            .filter(|ancestor| *ancestor > timeline && self.available_history(*ancestor).is_none())
-            .count();
-        (missing == 0).then_some(history)
-    }
-
-    /// Returns a history from `pg_wal` or the cache. Otherwise starts fetching it.
-    fn available_history(self: &Arc<Self>, timeline: TimelineId) -> Option<TimelineHistory> {
-        let name = WalName::History(timeline);
-        let local = local_wal::history(&self.config.data_dir, timeline).map(|(history, _)| history);
-        local.or_else(|| match self.cached(name) {
-            Some(content) => TimelineHistory::parse(timeline, &String::from_utf8_lossy(&content)),
-            None => {
-                self.start_fetch(name);
-                None
-            }
-        })
-    }
-
     /// Serves a segment from the cache. If it is not cached, the `FetchPolicy` decides whether to send the standby back
     /// to streaming or to wait briefly for a fetch.
     async fn segment_for_standby(self: &Arc<Self>, segment: Segment, view: &ArchiveView) -> Outcome {
@@ -224,19 +171,22 @@ impl Fetcher {
                 self.start_fetch(name);
                 Err(Arc::new(FetchError::BeingFetched))
             }
-            FetchAction::Serve => {
-                let Some(pending) = self.start_fetch(name) else {
-                    return Err(Arc::new(FetchError::BeingFetched));
-                };
-                let outcome = self.wait(pending, SERVE_TIMEOUT).await;
-                match &outcome {
-                    Ok(Some(content)) => self.on_served(segment, content.len() as u64),
-                    Ok(None) => self.cache.lock().policy.on_archive_end(),
-                    Err(_) => {}
-                }
-                outcome
-            }
+            FetchAction::Serve => self.fetch_and_serve(segment).await,
         }
+    }
+
+    /// Makes a standby that is catching up wait briefly for `segment`.
+    async fn fetch_and_serve(self: &Arc<Self>, segment: Segment) -> Outcome {
+        let Some(pending) = self.start_fetch(WalName::Segment(segment)) else {
+            return Err(Arc::new(FetchError::BeingFetched));
+        };
+        let outcome = self.wait(pending, SERVE_TIMEOUT).await;
+        match &outcome {
+            Ok(Some(content)) => self.on_served(segment, content.len() as u64),
+            Ok(None) => self.cache.lock().policy.on_archive_end(),
+            Err(_) => {}
+        }
+        outcome
     }
 
     /// Fetches a file for a rewind, which fails without it, and therefore waits.
@@ -246,7 +196,7 @@ impl Fetcher {
         let pending = {
             let files = &mut self.cache.lock().files;
             // Forget a recent miss or error, and search again.
-            if let Some(Ok(None) | Err(_)) = files.get(name).and_then(|fetch| fetch.peek()) {
+            if has_failed(files, name) {
                 files.take(name);
             }
             files.start(name, |name| Arc::clone(self).fetch_and_record(name))
@@ -256,7 +206,9 @@ impl Fetcher {
 
     /// Returns the content of a file that has been fetched.
     fn cached(&self, name: WalName) -> Option<Arc<Vec<u8>>> {
-        self.cache.lock().files.get(name)?.peek()?.ok()?
+        let mut cache = self.cache.lock();
+        let finished_fetch = cache.files.get(name)?.peek()?;
+        finished_fetch.ok().flatten()
     }
 
     /// Waits for a fetch until it ends, `timeout` passes, or this node stops following a primary.
@@ -292,7 +244,7 @@ impl Fetcher {
     /// failed.
     fn start_fetch(self: &Arc<Self>, name: WalName) -> Option<PendingFetch> {
         let files = &mut self.cache.lock().files;
-        if let Some(Ok(None) | Err(_)) = files.get(name).and_then(|fetch| fetch.peek()) {
+        if has_failed(files, name) {
             return None;
         }
         Some(files.start(name, |name| Arc::clone(self).fetch_and_record(name)))
@@ -326,186 +278,12 @@ impl Fetcher {
             }
         }
     }
-
-    /// Fetches a file from a peer, or else from a repository. Returns `None` only if it is past a fork or no repository
-    /// has it.
-    async fn fetch(&self, name: WalName) -> Result<Option<Arc<Vec<u8>>>, FetchError> {
-        let (system_id, _) = self.source.identity().ok_or(FetchError::NoIdentity)?;
-        // The incarnation is this cluster's part of a repository.
-        let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
-        let view = (self.view)();
-        if let WalName::Segment(segment) = name {
-            // The histories of the later timelines show whether the segment is past a fork (`Diverged`).
-            let bytes = self.source.segment_bytes().ok_or(FetchError::NoIdentity)?;
-            let end = Lsn(segment.start(bytes).0 + bytes);
-            let histories = self.later_histories(segment, &view, &incarnation).await;
-            match classify_segment(segment.timeline, end, &view, |of| histories.get(&of).cloned()) {
-                TimelineStatus::InHistory => {}
-                TimelineStatus::Diverged => return Ok(None),
-                TimelineStatus::Pending => return Err(FetchError::TimelinePending),
-            }
-        }
-        if let Some(content) = self.peers.fetch(&view, name, system_id).await {
-            self.counters.lock().from_peers += 1;
-            return Ok(Some(Arc::new(content)));
-        }
-        let (usable, last_error) = self.repository_set.usable(&incarnation).await;
-        // The `plain` handle lacks this agent's data key, which is needed only for writing WAL.
-        let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.plain).collect();
-        let found = self
-            .fetch_from_repositories(&repositories, &incarnation, name, system_id, last_error)
-            .await?;
-        if found.is_some() {
-            self.counters.lock().from_repositories += 1;
-        }
-        Ok(found.map(Arc::new))
-    }
-
-    /// Fetches a file from the first repository that has it intact. If one is slow, the next is tried concurrently.
-    /// If none has it, fails with the last error other than a missing file, which starts out as `last_error`.
-    async fn fetch_from_repositories(
-        &self,
-        repositories: &[Repository],
-        incarnation: &IncarnationKey,
-        name: WalName,
-        system_id: SystemId,
-        mut last_error: Option<Error>,
-    ) -> Result<Option<Vec<u8>>, Error> {
-        // Ask the repositories in order. Those whose copy is missing or damaged are repaired from the one that has it.
-        let mut untried = repositories.iter();
-        let mut requests = FuturesUnordered::new();
-        let mut needing_repair: Vec<Repository> = Vec::new();
-        loop {
-            if requests.is_empty() {
-                match untried.next() {
-                    Some(repository) => {
-                        requests.push(read_verified_wal(repository, incarnation, name, system_id))
-                    }
-                    None => return last_error.map_or(Ok(None), Err),
-                }
-            }
-            // The answer is `None` if `HEDGE_DELAY` passes first. The next repository is then asked as well.
-            let answer = tokio::select! {
-                answer = requests.next() => answer,
-                () = tokio::time::sleep(HEDGE_DELAY), if untried.len() > 0 => None,
-            };
-            match answer {
-                Some((repository, Ok(content))) => {
-                    self.spawn_repairs(&needing_repair, repository, incarnation, name);
-                    return Ok(Some(content));
-                }
-                Some((repository, Err(error))) if error.is_missing() => {
-                    needing_repair.push(repository.clone())
-                }
-                Some((repository, Err(error))) => {
-                    tracing::warn!(file = %name, %error, "could not read WAL file; trying the next repository");
-                    if matches!(error, Error::Damaged { .. }) {
-                        needing_repair.push(repository.clone());
-                    }
-                    last_error = Some(error);
-                }
-                None => requests.extend(
-                    untried
-                        .next()
-                        .map(|repository| read_verified_wal(repository, incarnation, name, system_id)),
-                ),
-            }
-        }
-    }
-
-    /// Repairs the segment in the background in the repositories where it is missing or damaged.
-    fn spawn_repairs(
-        &self,
-        needing_repair: &[Repository],
-        source: &Repository,
-        incarnation: &IncarnationKey,
-        name: WalName,
-    ) {
-        let WalName::Segment(segment) = name else { return };
-        for repository in needing_repair {
-            let (repository, source, incarnation) = (repository.clone(), source.clone(), incarnation.clone());
-            tokio::spawn(async move {
-                match repair_segment(&repository, &incarnation, std::slice::from_ref(&source), segment).await
-                {
-                    Ok(true) => tracing::warn!(
-                        %segment,
-                        repository = repository.name(),
-                        from = source.name(),
-                        "repaired a damaged or missing WAL segment; see quarantine/verify"
-                    ),
-                    Ok(false) => {}
-                    Err(error) => tracing::warn!(%segment, %error, "could not repair WAL segment"),
-                }
-            });
-        }
-    }
-
-    /// Collects the histories of the timelines reserved after that of `segment`, from this node, its peers or a
-    /// repository.
-    async fn later_histories(
-        &self,
-        segment: Segment,
-        view: &ArchiveView,
-        incarnation: &IncarnationKey,
-    ) -> BTreeMap<TimelineId, TimelineHistory> {
-        let mut histories = BTreeMap::new();
-        let Some((system_id, _)) = self.source.identity() else {
-            return histories;
-        };
-        // The cluster reserves a timeline in `grants` when it chooses a primary. That timeline starts only if the
-        // promotion happens, so its history may not exist.
-        let later = view
-            .grants
-            .iter()
-            .filter(|(timeline, _)| *timeline > segment.timeline);
-        for (timeline, _) in later {
-            let content = self
-                .find_history_file(*timeline, view, incarnation, system_id)
-                .await;
-            let history = content
-                .and_then(|content| TimelineHistory::parse(*timeline, &String::from_utf8_lossy(&content)));
-            histories.extend(history.map(|history| (*timeline, history)));
-        }
-        histories
-    }
-
-    async fn find_history_file(
-        &self,
-        timeline: TimelineId,
-        view: &ArchiveView,
-        incarnation: &IncarnationKey,
-        system_id: SystemId,
-    ) -> Option<Vec<u8>> {
-        if let Some((_, content)) = local_wal::history(&self.config.data_dir, timeline) {
-            return Some(content);
-        }
-        let name = WalName::History(timeline);
-        if let Some(content) = self.peers.fetch(view, name, system_id).await {
-            return Some(content);
-        }
-        let (usable, _) = self.repository_set.usable(incarnation).await;
-        for opened in usable {
-            if let Ok(fetched) = opened.plain.get_wal(incarnation, name).await {
-                return Some(fetched.content);
-            }
-        }
-        None
-    }
 }
 
-/// Reads a file from one repository, and checks that its content matches its name.
-async fn read_verified_wal<'a>(
-    repository: &'a Repository,
-    incarnation: &IncarnationKey,
-    name: WalName,
-    system_id: SystemId,
-) -> (&'a Repository, Result<Vec<u8>, Error>) {
-    let read_and_check = async {
-        let fetched = repository.get_wal(incarnation, name).await?;
-        WalFileContent::check(name, system_id, fetched.content.clone())?;
-        Ok(fetched.content)
-    };
-    (repository, read_and_check.await)
+/// Whether the last search for `name` has ended with an error, or without finding the file.
+fn has_failed(files: &mut ReadAhead<Vec<u8>, FetchError>, name: WalName) -> bool {
+    let finished_fetch = files.get(name).and_then(|fetch| fetch.peek());
+    matches!(finished_fetch, Some(Ok(None) | Err(_)))
 }
 
 impl FetchCache {

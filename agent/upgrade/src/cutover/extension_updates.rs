@@ -4,7 +4,7 @@
 use super::reconcile::{Difference, rejection};
 use crate::endpoint::Endpoint;
 use crate::error::UpgradeError;
-use crate::primary::query_without_timeout;
+use crate::query::query_without_timeout;
 
 /// Selects the outdated extensions, each after those that it requires.
 const OUTDATED: &str = "WITH RECURSIVE requires (id, required, depth) AS (SELECT oid, oid, 0 FROM pg_extension \

@@ -8,7 +8,7 @@
 use super::reconcile::{Difference, query_differences, rejection};
 use crate::endpoint::Endpoint;
 use crate::error::UpgradeError;
-use crate::primary::{query_map, query_without_timeout};
+use crate::query::{query_map, query_without_timeout};
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX};
 
 /// From this major version on, a materialized view is refreshed with a restricted search path.

@@ -26,10 +26,11 @@ pub(crate) mod pause_limit;
 pub(super) mod reconcile;
 pub(super) mod sequences;
 
+use super::agents::{connect, fetch_new_cluster};
 use super::error::UpgradeError;
 use super::executor::UpgradeExecutor;
-use super::new_cluster::forwarding::route_subscriptions;
-use super::primary::{Primary, connect, fetch_new_cluster};
+use super::new_cluster::forwarding::decision::route_subscriptions;
+use super::primary::Primary;
 use super::replication::continuity::lost_commits_since;
 use super::service::set_new_cluster_admission;
 use agent_core::cluster::{MemberKind, Upgrade, UpgradePhase};

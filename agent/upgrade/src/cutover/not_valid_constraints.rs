@@ -2,7 +2,7 @@
 //! cluster (the subscriber) before logical replication makes its initial copy, and added again afterward.
 
 use crate::error::UpgradeError;
-use crate::primary::{query_map, query_without_timeout};
+use crate::query::{query_map, query_without_timeout};
 use agent_postgres::Session;
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 //! replication ignores them. Time and memory are linear in their number.
 
 use crate::error::UpgradeError;
-use crate::primary::query_without_timeout;
+use crate::query::query_without_timeout;
 use agent_postgres::{Session, sql_literal};
 use futures::future::try_join_all;
 use pg_client::{Row, RowError};

@@ -4,9 +4,9 @@
 //! In a backup repository, an incarnation is the set of backups and WAL of one cluster name and system identifier. The
 //! old and the new cluster each have their own.
 
+use crate::agents::{connect, fetch_new_cluster};
 use crate::error::AgentError;
 use crate::executor::UpgradeExecutor;
-use crate::primary::{connect, fetch_new_cluster};
 use agent_core::cluster::{NO_BACKUP, UpgradeRequest};
 use proto::archive::CreateBackupRequest;
 use proto::archive::archive_client::ArchiveClient;

@@ -5,8 +5,8 @@
 //! before that file exists repeats the move, and a restart afterward completes it. Each former server's kernel lease, a
 //! packet filter on its port, is removed so that it cannot block the port.
 
+use crate::agents::fetch_new_cluster;
 use crate::error::UpgradeError;
-use crate::primary::fetch_new_cluster;
 use crate::{Upgrades, find_bin_dir};
 use agent_config::Loaded;
 use agent_config::successor::Successor;

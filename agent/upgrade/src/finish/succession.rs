@@ -3,9 +3,9 @@
 
 use super::final_backup::{BackupError, run_on_new_thread};
 use crate::Upgrades;
+use crate::agents::fetch_new_cluster;
 use crate::executor::UpgradeExecutor;
 use crate::new_cluster::node_file::new_cluster_name;
-use crate::primary::fetch_new_cluster;
 use agent_core::cluster::ClusterState;
 use pg_formats::SystemId;
 use repository::{IncarnationKey, Repository, UpgradeOutcome, foreign_owner, supersede};

@@ -1,16 +1,24 @@
-//! Keeps `pg_cron` jobs running exactly once while clients and ports move in a major upgrade.
+//! Corrects the ports of `pg_cron` jobs during and after a major upgrade.
 //!
 //! Each job stores the port of the server on which it was scheduled, and connects to it. That port may now belong to
-//! the other cluster, or to no server. [`JobPorts`] corrects it.
+//! the other cluster, or to no server. The new servers start next to the old ones, on other ports. The *old port* can
+//! be *forwarded* to the cluster that serves clients. With `--replace`, each new server finally *moves* to the old
+//! port.
 //!
-//! The *old port* can be *forwarded* to the cluster that serves clients. With `--replace`, each new server finally
-//! *moves* to the old port. `file.predecessor` is set while this agent runs next to the old cluster's agent.
+//! | Job connects through | Old port is forwarded | Correct port |
+//! |---|---|---|
+//! | TCP | yes | The old port |
+//! | TCP | no | The server's own |
+//! | Unix socket | either | The server's own |
+//!
+//! `switch` corrects the jobs when clients move. On the new cluster, `maintain_job_ports` then keeps them correct.
 
-use crate::cutover::database_pair::DatabasePair;
+mod switch;
+
+pub(crate) use switch::CronJobs;
+
+use super::node_file::NodeFile;
 use crate::error::UpgradeError;
-use crate::executor::UpgradeExecutor;
-use crate::new_cluster::node_file::NodeFile;
-use crate::primary::query_without_timeout;
 use agent_core::cluster::ClusterState;
 use agent_ports::{Consensus, SchemaServer, SqlRole, SqlSession, durable};
 use agent_postgres::{Instance, sql_literal};
@@ -79,69 +87,18 @@ impl JobPorts {
     }
 }
 
-/// Returns how long a switch of clients must wait at `second` of a minute, if it can take `duration`.
-fn delay_at(second: Duration, duration: Duration) -> Duration {
-    const MINUTE: Duration = Duration::from_secs(60);
-    // A launcher notices a new minute within one second. The rest allows for a difference between the nodes' clocks.
-    const MARGIN: Duration = Duration::from_secs(2);
-    let would_reach_next_minute = second + duration + MARGIN >= MINUTE;
-    // Wait until `MARGIN` after the start of the next minute, or of this one.
-    let safe_second = if would_reach_next_minute {
-        MINUTE + MARGIN
-    } else {
-        MARGIN
-    };
-    safe_second.saturating_sub(second)
-}
-
-/// The sessions to the database that has the jobs, for one cutover or rollback.
-pub(crate) struct CronJobs<'a>(Option<&'a DatabasePair>);
-
-impl<'a> CronJobs<'a> {
-    /// Finds the jobs, and waits until a switch that takes `duration` cannot overlap the start of a minute. The jobs of
-    /// that minute could otherwise run on both clusters, or on neither.
-    pub async fn wait_for_gap(pairs: &'a [DatabasePair], duration: Duration) -> Result<Self, UpgradeError> {
-        let sql = format!(
-            "SELECT floor(extract(milliseconds FROM clock_timestamp())) WHERE EXISTS ({HAS_JOBS_SQL})"
-        );
-        for pair in pairs {
-            let rows = query_without_timeout(&pair.from, &sql).await?;
-            if let Some(millis) = rows.optional_value::<u64>()? {
-                tokio::time::sleep(delay_at(Duration::from_millis(millis), duration)).await;
-                return Ok(CronJobs(Some(pair)));
-            }
-        }
-        Ok(CronJobs(None))
-    }
-
-    /// Corrects the ports of the jobs that the target has just received, before it runs them.
-    pub async fn correct_ports(&self, executor: &UpgradeExecutor<'_>) -> Result<(), UpgradeError> {
-        let Some(pair) = self.0 else { return Ok(()) };
-        // This cutover may have decided on forwarding after its step began.
-        let state = executor.upgrades.consensus.state();
-        let upgrade = state.upgrade.as_ref().ok_or(UpgradeError::Ended)?;
-        let (_, new) = executor
-            .upgrades
-            .file
-            .socket(upgrade)
-            .ok_or(UpgradeError::NoServer)?;
-        let ports = JobPorts {
-            known: ServerPorts {
-                old: new - upgrade.port_offset,
-                new,
-            },
-            is_forwarded: upgrade.forwards_ports,
-        };
-        ports.apply(&pair.to, &state).await.map(drop)
-    }
+/// When the ports of the jobs must be checked again.
+enum NextCheck {
+    After(Duration),
+    Never,
 }
 
 /// On the new cluster: corrects the ports of jobs until every server has its final port. Returns at once otherwise.
 pub async fn maintain_job_ports(file: NodeFile, server: Instance, consensus: Arc<dyn Consensus>) {
     loop {
         let delay = match check_job_ports(&file, &server, &consensus.state()).await {
-            Ok(None) => return,
-            Ok(Some(delay)) => delay,
+            Ok(NextCheck::Never) => return,
+            Ok(NextCheck::After(delay)) => delay,
             Err(why) => {
                 tracing::warn!(why = why.to_string(), "could not check the ports of pg_cron jobs");
                 CHECK_INTERVAL
@@ -151,19 +108,19 @@ pub async fn maintain_job_ports(file: NodeFile, server: Instance, consensus: Arc
     }
 }
 
-/// Returns the delay until the next check, or `None` if no more are needed.
+/// Corrects the jobs on this node's server, and removes `PORTS_FILE` once no job can have a wrong port again.
 async fn check_job_ports(
     file: &NodeFile,
     server: &Instance,
     state: &ClusterState,
-) -> Result<Option<Duration>, UpgradeError> {
+) -> Result<NextCheck, UpgradeError> {
     let node_file = file.clone();
     let Some(known) = tokio::task::spawn_blocking(move || known_ports(&node_file)).await?? else {
-        return Ok(None);
+        return Ok(NextCheck::Never);
     };
     let rejects_clients = state.clients.refused.is_some();
     if rejects_clients || server.postmaster().borrow().is_none() {
-        return Ok(Some(CHECK_INTERVAL));
+        return Ok(NextCheck::After(CHECK_INTERVAL));
     }
     let runs_next_to_old_agent = file.predecessor.is_some();
     let ports = JobPorts {
@@ -176,7 +133,7 @@ async fn check_job_ports(
         let session = open(server, database).await?;
         let were_correct = ports.apply(session.as_ref(), state).await?;
         if !were_correct {
-            return Ok(Some(CHECK_INTERVAL));
+            return Ok(NextCheck::After(CHECK_INTERVAL));
         }
     }
     if runs_next_to_old_agent || awaits_move_of_other_server(file, state, known.new) {
@@ -185,11 +142,11 @@ async fn check_job_ports(
         } else {
             IDLE_INTERVAL
         };
-        return Ok(Some(delay));
+        return Ok(NextCheck::After(delay));
     }
     // Every server has its final port, and every job is correct.
     tokio::fs::remove_file(file.config.node.state_dir.join(PORTS_FILE)).await?;
-    Ok(None)
+    Ok(NextCheck::Never)
 }
 
 /// Returns the database whose jobs `pg_cron` runs, if it is loaded.
@@ -236,17 +193,4 @@ fn known_ports(file: &NodeFile) -> Result<Option<ServerPorts>, UpgradeError> {
     let old = new.saturating_sub(*offset);
     durable::replace(&path, &serde_json::to_vec(&[old, new])?)?;
     Ok(Some(ServerPorts { old, new }))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_switch_avoids_the_start_of_a_minute() {
-        for (second, delay) in [(0, 2), (2, 0), (52, 0), (53, 9), (59, 3)] {
-            let found = delay_at(Duration::from_secs(second), Duration::from_secs(5));
-            assert_eq!(found.as_secs(), delay, "at second {second}");
-        }
-    }
 }

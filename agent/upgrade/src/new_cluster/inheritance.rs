@@ -5,10 +5,11 @@
 //! new cluster takes over.
 
 use crate::Upgrades;
+use crate::agents::connect;
 use crate::error::{AgentError, UpgradeError};
 use crate::executor::UpgradeExecutor;
 use crate::new_cluster::node_file::with_port_offset;
-use crate::primary::{Primary, connect};
+use crate::primary::Primary;
 use agent_core::cluster::{
     ClusterState, Inheritance, Predecessor, UPGRADE_OPTIONS_LEVEL, UpgradePhase, UpgradeUpdate,
 };

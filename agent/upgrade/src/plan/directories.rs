@@ -4,10 +4,10 @@
 //! space.
 
 use crate::Upgrades;
+use crate::agents::connect;
 use crate::error::AgentError;
 use crate::new_cluster::node_file::NodeFile;
 use crate::plan::findings::{Severity, check_result};
-use crate::primary::connect;
 use agent_core::catalog::{Entry, plan};
 use agent_core::cluster::ClusterState;
 use futures::future::join_all;

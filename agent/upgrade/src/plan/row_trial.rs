@@ -2,7 +2,7 @@
 //! functions, constraints, index expressions and replica triggers without a search path.
 
 use crate::error::UpgradeError;
-use crate::primary::{query_map, query_without_timeout};
+use crate::query::{query_map, query_without_timeout};
 use agent_postgres::Session;
 
 /// Selects each table's name, and a query that prints an `INSERT` for each of its first rows.

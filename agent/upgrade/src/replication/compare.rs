@@ -9,7 +9,8 @@
 
 use crate::Upgrades;
 use crate::error::UpgradeError;
-use crate::primary::{Primary, query_without_timeout};
+use crate::primary::Primary;
+use crate::query::query_without_timeout;
 use crate::replication::marker::{MarkerKind, wait_for_marker};
 use crate::replication::schema;
 use agent_core::cluster::UpgradePhase;

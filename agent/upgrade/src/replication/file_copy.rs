@@ -3,9 +3,10 @@
 //! The files are copied, recovered to the exact LSN at which logical replication starts, and converted by `pg_upgrade`.
 //! The primary keeps serving clients meanwhile. A `Successor` describes the new version's binaries and directories.
 
+use crate::agents::fetch_new_cluster;
 use crate::error::UpgradeError;
 use crate::executor::UpgradeExecutor;
-use crate::primary::{Primary, fetch_new_cluster};
+use crate::primary::Primary;
 use crate::replication::continuity::lost_commits_since;
 use crate::replication::schema;
 use crate::replication::{self, ReplicationLink, SubscriptionStart, slots};

@@ -5,7 +5,8 @@
 
 use crate::error::UpgradeError;
 use crate::executor::UpgradeExecutor;
-use crate::primary::{Primary, query_without_timeout};
+use crate::primary::Primary;
+use crate::query::query_without_timeout;
 use crate::replication::{ReplicationStatus, UPGRADE_OBJECT_NAME};
 use agent_core::cluster::{UpgradeHealth, UpgradeUpdate};
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX};
@@ -33,7 +34,8 @@ impl UpgradeExecutor<'_> {
     /// `to` is the subscriber.
     pub(crate) async fn report_health(
         &self,
-        (from, to): (&Primary, &Primary),
+        from: &Primary,
+        to: &Primary,
         status: ReplicationStatus,
         flow: Flow,
     ) -> Result<(), UpgradeError> {

@@ -12,10 +12,12 @@
 //! retains the changes that the new cluster still needs, so losing it in a failover would mean repeating the copy. The
 //! subscription itself reads a disposable copy of the anchor, the *stream slot*.
 
+use crate::cluster_server::ClusterServer;
 use crate::cutover::database_pair::DatabasePair;
 use crate::error::UpgradeError;
 use crate::executor::UpgradeExecutor;
-use crate::primary::{Primary, query_without_timeout};
+use crate::primary::Primary;
+use crate::query::query_without_timeout;
 use crate::replication::slots::{is_failover_slot, slots_where};
 use crate::replication::{ReplicationLink, execute_sql, is_subscribed, slot_name, supports_failover_slots};
 use agent_config::HostPort;
@@ -54,7 +56,7 @@ impl ReplicationLink<'_> {
             slot_name(self.database)
         );
         execute_sql(
-            &self.from.open_replication(name).await?,
+            &self.from.server.open_replication(name).await?,
             "enable failover for the anchor slot",
             &sql,
         )
@@ -158,10 +160,9 @@ async fn advance_slots(primary: &Session, names: &str) -> Result<(), UpgradeErro
     query_without_timeout(primary, &sql).await.map(drop)
 }
 
-/// Waits until `standby` has a permanent copy of all `count` slots. `names` lists them as SQL literals. The type
-/// `Primary` serves here only to connect to the standby.
+/// Waits until `standby` has a permanent copy of all `count` slots. `names` lists them as SQL literals.
 async fn wait_for_slot_copies(
-    standby: &Primary,
+    standby: &ClusterServer,
     names: &str,
     count: usize,
     deadline: Instant,

@@ -11,7 +11,7 @@ use super::{
     supports_failover_slots,
 };
 use crate::error::UpgradeError;
-use crate::primary::query_without_timeout;
+use crate::query::query_without_timeout;
 use agent_postgres::{Session, sql_literal};
 use pg_client::catalog::{Database, SLOTS, Slot};
 use pg_formats::Lsn;

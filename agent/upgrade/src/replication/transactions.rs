@@ -3,7 +3,8 @@
 use crate::error::UpgradeError;
 use crate::executor::UpgradeExecutor;
 use crate::primary::Primary;
-use crate::replication::{is_published, query_optional, schema};
+use crate::replication::publication::is_published;
+use crate::replication::{query_optional, schema};
 use agent_postgres::{Session, UPGRADE_ROLE};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

@@ -5,9 +5,9 @@
 //! position that the apply worker must pass. The proof is in "WAL marker" in `docs/safety.md`.
 
 use crate::error::UpgradeError;
+use crate::replication::publication::is_published;
 use crate::replication::{
-    UPGRADE_OBJECT_NAME, has_rows, is_published, query_rows, slot_name, subscription_column,
-    subscription_query,
+    UPGRADE_OBJECT_NAME, has_rows, query_rows, slot_name, subscription_column, subscription_query,
 };
 use agent_postgres::Session;
 use pg_client::catalog::Database;

@@ -1,13 +1,13 @@
 //! Runs the checks of an upgrade for the `Plan` and `Start` RPCs.
 
 use super::UpgradeService;
+use crate::agents::connect;
 use crate::error::{AgentError, UpgradeError};
 use crate::plan;
 use crate::plan::checks::Planner;
 use crate::plan::method::Method;
 use crate::plan::preflight::reject_blocked;
 use crate::plan::transfer_mode::parse_transfer;
-use crate::primary::connect;
 use agent_core::api_states::CheckVerdict;
 use agent_core::catalog::plan::{DATA_VOLUME, NEW_VERSION};
 use agent_core::cluster::ClusterState;

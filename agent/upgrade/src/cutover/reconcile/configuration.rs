@@ -3,7 +3,7 @@
 
 use super::Difference;
 use crate::error::UpgradeError;
-use crate::primary::{query_map, query_without_timeout};
+use crate::query::{query_map, query_without_timeout};
 use agent_core::cluster::ARCHIVE_PARAMETERS;
 use agent_postgres::{LOGIN_BLOCK_FILE, PREVIEW_MARK, Session};
 use std::collections::BTreeMap;

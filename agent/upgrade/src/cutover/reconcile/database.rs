@@ -9,7 +9,7 @@ use super::{Difference, Direction, large_objects, query_differences};
 use crate::cutover::database_pair::{CATCH_UP_TIMEOUT, DatabasePair};
 use crate::cutover::extension_rows::{ExtensionRows, undeclared_tables};
 use crate::error::UpgradeError;
-use crate::primary::query_without_timeout;
+use crate::query::query_without_timeout;
 use crate::replication::marker::{MarkerKind, wait_for_marker};
 use crate::replication::{ReplicationLink, UPGRADE_OBJECT_NAME, unpublished_tables};
 use agent_postgres::{Session, sql_literal};

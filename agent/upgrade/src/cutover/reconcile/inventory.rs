@@ -5,7 +5,7 @@
 
 use super::Difference;
 use crate::error::UpgradeError;
-use crate::primary::query_without_timeout;
+use crate::query::query_without_timeout;
 use agent_postgres::Session;
 use pg_client::{Row, RowError};
 use std::cmp::Reverse;

@@ -3,7 +3,7 @@
 use super::Difference;
 use super::inventory::Inventory;
 use crate::error::UpgradeError;
-use crate::primary::{query_map, query_without_timeout};
+use crate::query::{query_map, query_without_timeout};
 use agent_postgres::Session;
 use std::collections::BTreeMap;
 

@@ -6,7 +6,7 @@ use super::inventory::Inventory;
 use super::{Difference, Direction};
 use crate::endpoint::Endpoint;
 use crate::error::UpgradeError;
-use crate::primary::{query_map, query_without_timeout};
+use crate::query::{query_map, query_without_timeout};
 use crate::replication::schema::SchemaCopy;
 use agent_postgres::{Session, quote_name};
 use pg_client::catalog::VALID_DATABASE;

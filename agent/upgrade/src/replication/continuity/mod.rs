@@ -211,7 +211,7 @@ impl ReplicationLink<'_> {
             .as_ref()
             .is_some_and(is_failover_slot)
         {
-            let sender = self.from.open_replication(&self.database.name).await?;
+            let sender = self.from.server.open_replication(&self.database.name).await?;
             execute_sql(
                 &sender,
                 action,
