@@ -7,30 +7,26 @@
 //! them in a *grant* (`EpochChange`), which names the next primary (`change.to`).
 //!
 //! The coordinator evaluates the promotion gate before it proposes the grant, and `pgctl explain` prints the result.
-//! The result depends only on the replicated state and the grant itself. The central check is that no acknowledged
-//! commit is lost. It uses the recorded synchronous *rules*, each of which made commits wait for `k` standbys out of a
-//! set.
+//! The result depends only on the replicated state and the grant itself. The central checks, that no acknowledged
+//! commit is lost, are in `commits`. A synchronous *rule* makes commits wait for `k` standbys out of a set.
 //!
 //! `state.level` is the cluster's [feature level](super::FEATURE_LEVEL). At level 0, every node evaluates the promotion
 //! gate again when applying the grant. Its results at that level must therefore equal those of the version that
 //! supports only level 0.
 
+mod commits;
 mod messages;
 mod restore;
 
-use super::{
-    Cause, ClusterState, EpochChange, MemberKind, Pledged, Quorum, Release, SitePhase, StonithMode, SyncMode,
-    SyncRule, UNKNOWN_LOSS, self_fencing_proof,
-};
+pub use commits::{most_advanced, pledged, rules_with_possible_commits};
+
+use super::{Cause, ClusterState, EpochChange, MemberKind, SitePhase, StonithMode, self_fencing_proof};
 use crate::catalog::check;
 use crate::ids::NodeId;
 use crate::reason::Reason;
-use crate::sabotage::Rule;
-use messages::{accept_loss, uncovered};
-use pg_formats::Position;
+use commits::{accepted_loss, acknowledged_commits_are_kept, target_is_furthest};
 use restore::{data_is_on_restored_timeline, no_restore_in_progress};
 use std::collections::BTreeSet;
-use units::Size;
 
 /// Evaluates every check for the grant. The grant is accepted if all of them pass.
 ///
@@ -119,18 +115,6 @@ fn node_names(state: &ClusterState, nodes: impl IntoIterator<Item = NodeId>) -> 
     } else {
         node_names.join(", ")
     }
-}
-
-/// Returns the pledged nodes that reported a usable WAL position, each with the ID of its data directory.
-/// `docs/safety.md` calls this set `R`.
-#[must_use]
-pub fn pledged(change: &EpochChange) -> Pledged {
-    change
-        .released
-        .iter()
-        .filter(|(_, release)| release.effective_position().is_some())
-        .map(|(node, release)| (*node, release.data))
-        .collect()
 }
 
 /// Rejects positions on timelines that no grant reserved. A manually promoted server has such a timeline, and its
@@ -315,197 +299,6 @@ fn old_holder_is_off(state: &ClusterState, change: &EpochChange) -> Reason {
                  fence confirm {name}\"."
             ),
         ),
-    }
-}
-
-/// Checks that the pledged nodes must have every commit that was acknowledged to a client, unless the loss was
-/// accepted.
-fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> Reason {
-    if let Some(why) = exemption_from_commit_proof(state, change) {
-        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.passed(why);
-    }
-    let pledged_nodes = pledged(change);
-    let rules = rules_with_possible_commits(state, change);
-    let best_position = most_advanced(change).map(|(position, _)| position);
-    // A promoted standby cluster has no rules for the commits that it received. Instead, some node must have reached
-    // the position at which the current primary was chosen (`granted_at`).
-    if let Some(granted_position) = state
-        .granted_at
-        .filter(|at| state.level > 0 && rules.is_empty() && best_position < Some(*at))
-    {
-        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.blocked(
-            format!("the cluster had received WAL up to {granted_position}, but no pledged node has it now"),
-            format!(
-                "Start a node that has this WAL, or {}.",
-                accept_loss(state, change.to)
-            ),
-        );
-    }
-
-    // A quorum describes the nodes that may have acknowledged a commit in one epoch. It is covered if a later grant
-    // proves that its commits are present, or if the pledged nodes must include a node that has each commit.
-    let is_covered = |quorum: &Quorum| {
-        let is_proved_by_later_grant = match state.level {
-            0 => covered_by_later_holder(rules, quorum, &pledged_nodes),
-            _ => best_position
-                .is_some_and(|best_position| state.has_all_commits_of(quorum.epoch, best_position)),
-        };
-        is_proved_by_later_grant || quorum.covered_by(&intact_nodes(state, change, quorum))
-    };
-    match Quorum::possible(rules)
-        .into_iter()
-        .find(|quorum| !is_covered(quorum))
-    {
-        None => check::ACKNOWLEDGED_COMMITS_ARE_KEPT.passed(format!(
-            "the pledged nodes ({}) overlap every quorum that may have acknowledged a commit",
-            node_names(state, pledged_nodes.into_keys())
-        )),
-        // Some commits may be missing. `uncovered` builds the failed check, with a message about this quorum.
-        Some(quorum) => uncovered(state, &quorum, &intact_nodes(state, change, &quorum), change.to),
-    }
-}
-
-/// Returns why this grant need not prove that the pledged nodes have every acknowledged commit, if it need not.
-fn exemption_from_commit_proof(state: &ClusterState, change: &EpochChange) -> Option<String> {
-    let why = if is_first_grant(state) {
-        "no commit has been acknowledged yet"
-    } else if Rule::AcknowledgedCommitsAreKept.is_off() {
-        // Tests can turn a safety rule off ("sabotage"), to show that they detect its absence.
-        "sabotaged"
-    } else if keeps_same_holder(state, change) {
-        "the primary is unchanged and has all its commits"
-    } else if change.cause == Cause::Restore {
-        "the operator accepted the data loss by committing the restore"
-    } else {
-        return accepted_loss(state, change);
-    };
-    Some(why.to_owned())
-}
-
-/// Returns the pledged nodes, without those that have lost WAL since they were granted an epoch after the quorum's.
-/// Their positions prove nothing.
-fn intact_nodes(state: &ClusterState, change: &EpochChange, quorum: &Quorum) -> Pledged {
-    let mut intact = pledged(change);
-    intact.retain(|node, _| {
-        let position = change.released.get(node).and_then(Release::effective_position);
-        state.level == 0 || position.is_some_and(|at| !state.is_behind_its_grant(*node, at, quorum.epoch))
-    });
-    intact
-}
-
-/// The feature level from which a grant's proof states an accepted loss as a lower bound.
-const LOWER_BOUND_LEVEL: u64 = 4;
-
-/// Returns why this grant may lose acknowledged commits, or `None` if it must not.
-fn accepted_loss(state: &ClusterState, change: &EpochChange) -> Option<String> {
-    let bytes = change.may_lose_bytes?;
-    if change.cause == Cause::ManualFailover {
-        return Some(match bytes {
-            // This text is stored with the grant, so at level 0 it must match the older release's.
-            UNKNOWN_LOSS if state.level > 0 => "the operator accepted a loss of unknown size".to_owned(),
-            _ if state.level >= LOWER_BOUND_LEVEL => {
-                format!("the operator accepted the loss of {} of WAL or more", Size(bytes))
-            }
-            _ => format!("the operator accepted the loss of up to {} of WAL", Size(bytes)),
-        });
-    }
-    let max_lag = state.settings.max_lag_bytes;
-    (state.settings.sync_mode == SyncMode::Async && bytes <= max_lag).then(|| {
-        format!(
-            "the asynchronous standby is {} behind (limit: {})",
-            Size(bytes),
-            Size(max_lag)
-        )
-    })
-}
-
-/// Returns the recorded rules under which a commit may have been acknowledged.
-///
-/// An epoch's commits are on the timeline reserved for it. If its lease holder has pledged to the next epoch with a
-/// position on an earlier timeline, it was never promoted and never will be, so that epoch's rules are dropped.
-/// If they stayed, a node that cannot keep a lease would be the only one eligible for the next grant.
-#[must_use]
-pub fn rules_with_possible_commits<'a>(state: &'a ClusterState, change: &EpochChange) -> &'a [SyncRule] {
-    // `state.promotion` is set once a write of the current epoch has been acknowledged.
-    let never_promoted = state.promotion.is_none()
-        && holder_position(state, change).is_some_and(|position| position.timeline < state.timeline);
-    let older_rule_count = || {
-        state
-            .sync
-            .iter()
-            .take_while(|rule| rule.epoch < state.epoch)
-            .count()
-    };
-    match never_promoted {
-        true => &state.sync[..older_rule_count()],
-        false => &state.sync,
-    }
-}
-
-/// Returns the current lease holder's pledged position, if it is from the data directory with which the epoch was
-/// granted.
-fn holder_position(state: &ClusterState, change: &EpochChange) -> Option<Position> {
-    let holder = state.holder?;
-    let release = change.released.get(&holder)?;
-    release.position.filter(|_| state.was_granted_with(release.data))
-}
-
-/// Returns whether the lease holder of an epoch after the quorum's has pledged. At feature level 0, that node covers
-/// the commits of earlier epochs: its grant passed this gate, and no commit was acknowledged under an earlier rule
-/// since. From level 1, any node that has reached that grant's position covers them instead.
-fn covered_by_later_holder(rules: &[SyncRule], quorum: &Quorum, pledged_nodes: &Pledged) -> bool {
-    rules
-        .iter()
-        .any(|later| later.epoch > quorum.epoch && pledged_nodes.contains_key(&later.primary))
-}
-
-/// Returns the most advanced position among the pledged nodes, and the nodes at that position.
-#[must_use]
-pub fn most_advanced(change: &EpochChange) -> Option<(Position, BTreeSet<NodeId>)> {
-    let best = change
-        .released
-        .values()
-        .filter_map(Release::effective_position)
-        .max()?;
-    let nodes_at_best = change
-        .released
-        .iter()
-        .filter(|(_, release)| release.effective_position() == Some(best));
-    Some((best, nodes_at_best.map(|(node, _)| *node).collect()))
-}
-
-/// Checks that no pledged node has more WAL than the target, unless the loss was accepted.
-fn target_is_furthest(state: &ClusterState, change: &EpochChange) -> Reason {
-    if is_first_grant(state) || keeps_same_holder(state, change) {
-        return check::TARGET_IS_FURTHEST.passed(format!(
-            "node \"{}\" is the first primary or remains the primary",
-            state.name_of(change.to)
-        ));
-    }
-    let name = state.name_of(change.to);
-    let Some(target) = change
-        .released
-        .get(&change.to)
-        .and_then(Release::effective_position)
-    else {
-        return check::TARGET_IS_FURTHEST.blocked(
-            format!("node \"{name}\" has not pledged, or its server is not running"),
-            format!("Start the agent and PostgreSQL on node \"{name}\"."),
-        );
-    };
-    match most_advanced(change) {
-        Some((best, nodes_at_best)) if target < best && accepted_loss(state, change).is_none() => {
-            check::TARGET_IS_FURTHEST.waiting(
-                format!(
-                    "node \"{name}\" is at {target}, behind {} at {best}",
-                    node_names(state, nodes_at_best)
-                ),
-                "No action is needed. The coordinator chooses the most advanced node.",
-            )
-        }
-        _ => check::TARGET_IS_FURTHEST.passed(format!(
-            "node \"{name}\" is at {target}, and no pledged node is ahead"
-        )),
     }
 }
 

@@ -4,23 +4,21 @@
 //!
 //! A *finding* is a problem in a node's `Fitness`. A target is *available* if a switchover to it can complete, and
 //! *harmless* if clients and replication slots would not suffer. The *takeover checks* (`Check`) are each agent's tests
-//! of what its node would need as a primary. `state.holder` is the primary.
+//! of what its node would need as a primary. `state.holder` is the primary. The checks of the slots are in `slots`.
+
+mod slots;
 
 use super::fitness::CLIENT_CHECKS;
 use super::handover_checks::describe_failure;
 use super::{
     CHANGE_LEVEL, Candidates, ClusterState, Command, Exclusion, Fitness, PrimaryCondition, Replication,
-    Switchover, SwitchoverPhase, SyncMode, UpgradePhase,
+    Switchover, SwitchoverPhase, SyncMode,
 };
 use crate::ids::{NodeId, RequestId};
 use crate::readiness::{Check, CheckOutcome};
 use crate::time::WallTime;
-use crate::view::{
-    ClusterView, NodeReport, PgObservation, SlotObstacle, UPGRADE_SLOT_PREFIX, describe_missing_slots,
-    is_table_sync_slot,
-};
+use crate::view::{ClusterView, NodeReport};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A node whose report is older than this cannot be the target of a switchover.
@@ -317,8 +315,8 @@ impl<'a> Candidates<'a> {
         }
     }
 
-    /// Returns whether no standby streams because the primary refuses connections. Waiting for a streaming target is then
-    /// pointless. In `async` mode, this requires that the target can fetch the missing commits after the shutdown.
+    /// Returns whether no standby streams because the primary refuses connections. Waiting for a streaming target is
+    /// then pointless. In `async` mode, this requires that the target can fetch the missing commits after the shutdown.
     #[must_use]
     pub fn standbys_are_cut_off(&self) -> bool {
         (self.state.settings.sync_mode != SyncMode::Async || self.state.supports_catch_up())
@@ -340,176 +338,35 @@ impl<'a> Candidates<'a> {
 
     /// Fails if `target` fails a check that clients depend on, and a serving primary does not.
     fn check_clients(&self, target: &Fitness<'_>) -> Result<(), TargetError> {
-        let is_worse = |check: Check| match outcome(self.primary_report, check) {
+        if self.primary_condition() != PrimaryCondition::Serving {
+            return Ok(());
+        }
+        let mut failures = target.failed_checks.iter();
+        let Some((check, cause, remedy)) =
+            failures.find(|(check, ..)| self.failure_would_harm_clients(*check))
+        else {
+            return Ok(());
+        };
+        Err(TargetError {
+            id: TargetError::NOT_READY,
+            detail: describe_failure(self.state, target.node, *check, cause),
+            hint: format!(
+                "{remedy} Or choose another node. \"pgctl failover --to {}\" skips this check.",
+                self.state.name_of(target.node)
+            ),
+        })
+    }
+
+    /// Returns whether clients would be worse off on a node that fails `check` than on the primary.
+    fn failure_would_harm_clients(&self, check: Check) -> bool {
+        match outcome(self.primary_report, check) {
             // These two compare a standby with the primary, so the primary has no result of its own.
             None => matches!(check, Check::Clients | Check::Replay),
             Some(CheckOutcome::Failed { .. }) => false,
             // Wrong rows are at stake, so only the primary's own failure excuses this one.
             Some(CheckOutcome::Unknown { .. }) => check == Check::Collations,
             Some(CheckOutcome::Passed) => check == Check::Replay || CLIENT_CHECKS.contains(&check),
-        };
-        let failure = target.failed_checks.iter().find(|(check, ..)| is_worse(*check));
-        match failure.filter(|_| self.primary_condition() == PrimaryCondition::Serving) {
-            None => Ok(()),
-            Some((check, cause, remedy)) => Err(TargetError {
-                id: TargetError::NOT_READY,
-                detail: describe_failure(self.state, target.node, *check, cause),
-                hint: format!(
-                    "{remedy} Or choose another node. \"pgctl failover --to {}\" skips this check.",
-                    self.state.name_of(target.node)
-                ),
-            }),
         }
-    }
-
-    /// Returns the primary's logical slots that `node` is not known to have a usable and current copy of.
-    #[must_use]
-    pub fn missing_slots(&self, node: NodeId) -> BTreeMap<&'a str, SlotObstacle> {
-        self.observation(node)
-            .map_or_else(BTreeMap::new, |it| it.slots_missing_from(self.primary))
-    }
-
-    /// Returns the physical slots of external WAL receivers that `node` lacks; `None` if its slots are not listed.
-    #[must_use]
-    pub fn missing_physical_slots(&self, node: NodeId) -> Option<Vec<&'a str>> {
-        let copies = self.observation(node)?.slot_names.as_ref()?;
-        let originals = self
-            .primary
-            .and_then(|it| it.external_slots.as_ref())
-            .into_iter()
-            .flat_map(BTreeMap::keys);
-        Some(
-            originals
-                .filter(|name| !copies.contains(name))
-                .map(String::as_str)
-                .collect(),
-        )
-    }
-
-    /// Returns the slots of a subscription's initial table copies that `node` lacks. A major upgrade copies its tables again.
-    fn missing_table_slots(&self, node: NodeId) -> Vec<&'a str> {
-        let names =
-            |pg: Option<&'a PgObservation>| pg.into_iter().flat_map(|it| it.slot_names.iter().flatten());
-        let originals =
-            names(self.primary).filter(|name| is_table_sync_slot(name) && self.state.upgrade.is_none());
-        let missing = originals.filter(|name| !names(self.observation(node)).any(|copy| copy == *name));
-        missing.map(String::as_str).collect()
-    }
-
-    fn check_consumer_slots(&self, node: NodeId) -> Result<(), TargetError> {
-        let refuse = |id, kind: &str, missing: &str, remedy: &str| {
-            let finding = format!(
-                "lacks {kind} replication slots ({missing}): promoting it would lose their positions"
-            );
-            let hint = format!("{remedy} Or choose another node, or add --lose-slots.");
-            Err(self.error(id, node, &finding, &hint))
-        };
-        if let Some((missing, remedy)) = describe_missing_slots(&self.missing_slots(node)) {
-            return refuse(TargetError::LACKS_LOGICAL_SLOTS, "logical", &missing, remedy);
-        }
-        let table_slots = self.missing_table_slots(node).join(", ");
-        if !table_slots.is_empty() && self.primary_condition() == PrimaryCondition::Serving {
-            let remedy = "Wait until the subscriber has copied its tables, or drop the slots if it is gone.";
-            return refuse(TargetError::LACKS_LOGICAL_SLOTS, "logical", &table_slots, remedy);
-        }
-        match self.missing_physical_slots(node).filter(|it| !it.is_empty()) {
-            Some(missing) if self.primary_condition() == PrimaryCondition::Serving => {
-                let remedy = "Let their receivers catch up, and drop the unused ones.";
-                refuse(
-                    TargetError::LACKS_PHYSICAL_SLOTS,
-                    "physical",
-                    &missing.join(", "),
-                    remedy,
-                )
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Returns the primary's anchor slots that `node` lacks, unless the upgrade can do without them. An *anchor slot*
-    /// (`upgrade_OID`) is a major upgrade's replication slot for one database.
-    ///
-    /// An upgrade that copies rows starts its copy again. The new cluster has no record of the upgrade, and its anchor
-    /// slots are those that a rollback needs. Returns `None` if an upgrade needs the primary's slots, and they are unknown.
-    #[must_use]
-    pub fn missing_upgrade_slots(&self, node: NodeId) -> Option<Vec<&'a str>> {
-        let upgrade = self.state.upgrade.as_ref();
-        if upgrade.is_some_and(|upgrade| !upgrade.copies_files || upgrade.phase == UpgradePhase::Aborting) {
-            return Some(Vec::new());
-        }
-        let Some(names) = self.primary.and_then(|it| it.slot_names.as_ref()) else {
-            return upgrade.is_none().then(Vec::new);
-        };
-        let copies = self.observation(node).and_then(|it| it.slot_names.as_ref());
-        let unusable = self.missing_slots(node);
-        let is_anchor = |name: &str| {
-            name.strip_prefix(UPGRADE_SLOT_PREFIX)
-                .is_some_and(|oid| oid.parse::<u32>().is_ok())
-        };
-        let is_copied = |name: &String| {
-            copies.is_some_and(|it| it.contains(name)) && !unusable.contains_key(name.as_str())
-        };
-        let missing = names.iter().filter(|name| is_anchor(name) && !is_copied(name));
-        Some(missing.map(String::as_str).collect())
-    }
-
-    fn check_upgrade_slots(&self, node: NodeId) -> Result<(), TargetError> {
-        let missing = match self.missing_upgrade_slots(node) {
-            Some(missing) if missing.is_empty() => return Ok(()),
-            Some(missing) => format!(
-                "lacks replication slots of the major upgrade ({})",
-                missing.join(", ")
-            ),
-            None => {
-                "may lack replication slots of the major upgrade, which the primary has not listed".to_owned()
-            }
-        };
-        let consequence = match self.state.upgrade {
-            Some(_) => "the upgrade would have to be aborted and started again",
-            None => "the upgrade could no longer be rolled back",
-        };
-        Err(self.error(
-            TargetError::LACKS_UPGRADE_SLOTS,
-            node,
-            &format!("{missing}: after its promotion, {consequence}"),
-            "Finish the upgrade first or, on PostgreSQL 17 and later, wait for the slots to be copied. \
-             \"pgctl restart --in-place\" keeps the slots, and \"pgctl switchover --lose-slots\" discards them.",
-        ))
-    }
-
-    /// Checks that a manual failover to `node` loses no logical slot that the serving primary or another standby keeps.
-    ///
-    /// # Errors
-    /// The message names the slots, and the node that has them.
-    pub fn check_failover_keeps_slots(&self, node: NodeId) -> Result<(), TargetError> {
-        let lost = self.assess(node).lost_slots;
-        if lost.is_empty() {
-            return Ok(());
-        }
-        let Some(keeper) = self.node_with_more_slots(lost.len()) else {
-            return Ok(());
-        };
-        Err(self.error(
-            TargetError::LACKS_LOGICAL_SLOTS,
-            node,
-            &format!(
-                "lacks logical replication slots ({}) that node \"{}\" has",
-                lost.join(", "),
-                self.state.name_of(keeper)
-            ),
-            "Choose another node, or add --lose-slots.",
-        ))
-    }
-
-    /// Returns the best standby that would lose fewer than `lost_count` slots, or else the primary if it is serving.
-    fn node_with_more_slots(&self, lost_count: usize) -> Option<NodeId> {
-        let better = self
-            .standbys()
-            .filter(|it| it.is_eligible() && it.standby.is_some() && it.lost_slots.len() < lost_count);
-        let best = better.max_by_key(|it| it.rank).map(|it| it.node);
-        let is_serving =
-            |node: &NodeId| PrimaryCondition::of(self.report(*node)) == PrimaryCondition::Serving;
-        best.or(self.state.holder.filter(is_serving))
     }
 }
 

@@ -232,55 +232,62 @@ impl ClusterState {
         if !self.members.contains_key(&node) {
             return Err(conflict("not-a-member", format!("node {node} is not a member")));
         }
-        let mut after = self.tags.get(&node).cloned().unwrap_or_default();
-        for (name, value) in tags {
-            if let Some(value) = value {
-                validate_tag(name, value)?;
-            }
-            match value {
-                Some(value) => drop(after.insert(name.clone(), value.clone())),
-                None => drop(after.remove(name)),
-            }
-        }
-        if after.len() > TAGS_MAX {
-            return Err(conflict(
-                "too-many-tags",
-                format!("a node can have at most {TAGS_MAX} tags"),
-            ));
-        }
-        if self.tags.get(&node) == Some(&after) || (after.is_empty() && !self.tags.contains_key(&node)) {
+        let current = self.tags.get(&node).cloned().unwrap_or_default();
+        let changed = with_changes(current.clone(), tags)?;
+        if changed == current {
             return Ok(Applied::Unchanged);
         }
         // Apply the tags tentatively, and restore the old ones if the new upstream turns out to be invalid.
-        let before = self.tags.insert(node, after);
-        let requested_source = tags.get("replicatefrom").and_then(Option::as_ref);
-        if let Some(source) = requested_source.filter(|_| self.streams_from(node).is_none()) {
+        let before = self.tags.insert(node, changed);
+        if let Some(Some(source)) = tags.get("replicatefrom")
+            && self.streams_from(node).is_none()
+        {
+            match before {
+                Some(before) => self.tags.insert(node, before),
+                None => self.tags.remove(&node),
+            };
             let message = format!(
                 "node \"{}\" cannot stream from \"{source}\": the upstream must be another data node \
                  and must not form a cycle",
                 self.name_of(node)
             );
-            match before {
-                Some(before) => drop(self.tags.insert(node, before)),
-                None => drop(self.tags.remove(&node)),
-            }
             return Err(conflict("bad-source", message));
         }
         self.tags.retain(|_, tags| !tags.is_empty());
-        let message: Vec<String> = tags
-            .iter()
-            .map(|(name, value)| match value {
-                Some(value) => format!("{name} = {value}"),
-                None => format!("{name} reset to its node.toml value"),
-            })
-            .collect();
-        self.record_event(
-            at,
-            EventKind::MemberTagged,
-            format!("{}: {}", self.name_of(node), message.join(", ")),
-        );
+        let text = format!("{}: {}", self.name_of(node), describe_changes(tags));
+        self.record_event(at, EventKind::MemberTagged, text);
         Ok(Applied::Done)
     }
+}
+
+/// Validates `changes`, and applies them to a node's overridden `tags`.
+fn with_changes(
+    mut tags: BTreeMap<String, String>,
+    changes: &BTreeMap<String, Option<String>>,
+) -> Result<BTreeMap<String, String>, super::Rejected> {
+    for (name, value) in changes {
+        if let Some(value) = value {
+            validate_tag(name, value)?;
+            tags.insert(name.clone(), value.clone());
+        } else {
+            tags.remove(name);
+        }
+    }
+    if tags.len() > TAGS_MAX {
+        return Err(conflict(
+            "too-many-tags",
+            format!("a node can have at most {TAGS_MAX} tags"),
+        ));
+    }
+    Ok(tags)
+}
+
+fn describe_changes(changes: &BTreeMap<String, Option<String>>) -> String {
+    let descriptions = changes.iter().map(|(name, value)| match value {
+        Some(value) => format!("{name} = {value}"),
+        None => format!("{name} reset to its node.toml value"),
+    });
+    descriptions.collect::<Vec<_>>().join(", ")
 }
 
 fn validate_tag(name: &str, value: &str) -> Result<(), super::Rejected> {

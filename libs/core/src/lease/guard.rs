@@ -2,8 +2,13 @@
 //! permission to be primary) expires, even if the agent is hung.
 //!
 //! The agent *arms* the guard with a deadline for its epoch (one term of a primary), and moves that deadline with each
-//! renewal. When the deadline passes, the guard kills the server. If the agent has *deferred* the kill, the guard first
-//! only freezes the server's processes. A renewal before `kill_at` then thaws them with their sessions intact.
+//! renewal. It can also *defer* the kill until a later time, `kill_at`.
+//!
+//! | Deadline | Kill | The server |
+//! |---|---|---|
+//! | in the future | | runs |
+//! | passed | deferred | is frozen, and a renewal thaws it with its sessions intact |
+//! | passed | not deferred, or `kill_at` has passed | is killed, and its epoch is never armed again |
 //!
 //! A `ClockReading` holds the values of two system clocks, and a deadline has passed when either reaches it
 //! (`any_reached`). See "The guard" and "Suspension" in `docs/safety.md`.
@@ -34,18 +39,22 @@ impl GuardState {
     /// An expired deadline can be replaced only while the kill is deferred, and only a deadline in the future thaws the
     /// server.
     pub fn arm(&mut self, epoch: Epoch, deadline: ClockReading, now: ClockReading) -> bool {
-        // Ignore an epoch whose server has stopped, and one that is older than the guarded epoch.
-        let is_current_epoch = epoch > self.fenced && self.armed.is_none_or(|(armed, _)| epoch >= armed);
-        if !is_current_epoch || self.kill_due(now).is_some() {
+        if self.is_obsolete(epoch) || self.kill_due(now).is_some() {
             return false;
         }
         // An earlier guard may have left the server frozen.
         let may_be_frozen = self.is_frozen || self.armed.is_none();
         self.armed = Some((epoch, deadline));
-        let thaws = may_be_frozen && !now.any_reached(deadline);
-        // A server that is thawed no longer counts as frozen.
-        self.is_frozen &= !thaws;
-        thaws
+        if now.any_reached(deadline) {
+            return false;
+        }
+        self.is_frozen = false;
+        may_be_frozen
+    }
+
+    /// Returns whether the server of `epoch` has stopped, or a later epoch is being guarded.
+    fn is_obsolete(&self, epoch: Epoch) -> bool {
+        epoch <= self.fenced || self.armed.is_some_and(|(guarded, _)| epoch < guarded)
     }
 
     /// Defers the kill of the server of `epoch` until `kill_at`. A time in the past cancels the deferral.
@@ -72,8 +81,10 @@ impl GuardState {
     /// Records the outcome of freezing. A server that could not be frozen is killed.
     pub fn record_freeze(&mut self, succeeded: bool) {
         self.is_frozen = succeeded;
-        // A failure cancels the deferral, which makes the kill due.
-        self.kill_at = self.kill_at.filter(|_| succeeded);
+        if !succeeded {
+            // Without the deferral, the kill is due.
+            self.kill_at = None;
+        }
     }
 
     #[must_use]
@@ -84,10 +95,11 @@ impl GuardState {
     /// Records that every server process of `epoch` has exited, whether or not the guard killed it.
     pub fn record_stop(&mut self, epoch: Epoch) {
         self.fenced = self.fenced.max(epoch);
-        self.armed = self.armed.filter(|(armed, _)| *armed > epoch);
-        // With no server left to guard, clear the frozen flag and the deferral.
-        if self.armed.is_none() {
-            self.record_freeze(false);
+        let guards_later_epoch = self.armed.is_some_and(|(guarded, _)| guarded > epoch);
+        if !guards_later_epoch {
+            self.armed = None;
+            self.kill_at = None;
+            self.is_frozen = false;
         }
     }
 
@@ -113,10 +125,12 @@ impl GuardState {
     /// Returns the time until the guard must freeze or kill the server; `None` while it is not armed.
     #[must_use]
     pub fn time_until_action(&self, now: ClockReading) -> Option<Duration> {
-        // For a frozen server, the next action is the kill. Otherwise the guard acts at the lease's deadline.
-        let deferred_kill_at = self.kill_at.filter(|_| self.is_frozen);
-        self.armed
-            .map(|(_, deadline)| now.until_any(deferred_kill_at.unwrap_or(deadline)))
+        let (_, deadline) = self.armed?;
+        let next_action = match self.kill_at {
+            Some(kill_at) if self.is_frozen => kill_at,
+            _ => deadline,
+        };
+        Some(now.until_any(next_action))
     }
 }
 

@@ -4,9 +4,14 @@
 //! for a fixed time. Once a majority has acknowledged the same renewal, the holder may write until a deadline that
 //! counts from when the renewal was sent.
 //!
-//! If the deadline passes, the lease normally ends for good, and the server is killed (fenced). If suspension is
-//! allowed, the server is frozen instead, and a majority can still resume the lease for a limited time. See section 2
-//! of `docs/safety.md`.
+//! | State | Lasts until | The server |
+//! |---|---|---|
+//! | acquiring | the first majority, or at most `acquire_deadline` | may not write |
+//! | valid | `deadline`, which each renewal moves | may write |
+//! | suspended | a majority renews the lease, or at most `suspension_limit` after `deadline` | is frozen |
+//! | ended | (final) | is killed (*fenced*) |
+//!
+//! Unless suspension is allowed, an expired lease ends immediately. See section 2 of `docs/safety.md`.
 //!
 //! A `ClockReading` holds the readings of two clocks. A deadline has passed as soon as either reaches it
 //! (`any_reached`).
@@ -48,6 +53,12 @@ struct Round {
     /// It is zero for a probe.
     lease: Duration,
     acks: BTreeSet<NodeId>,
+}
+
+impl Round {
+    fn is_probe(&self) -> bool {
+        self.lease.is_zero()
+    }
 }
 
 /// The request that the holder sends to every voter.
@@ -110,7 +121,9 @@ impl Holder {
     /// Handles a voter's reply that it has committed to a later epoch. A suspended lease then ends, so that the server
     /// is killed and the failover gets a confirmation of that.
     pub fn on_refusal(&mut self, now: ClockReading) {
-        self.has_ended |= self.is_suspended(now);
+        if self.is_suspended(now) {
+            self.has_ended = true;
+        }
     }
 
     /// Starts a renewal. The caller must read `now` before sending it to any voter.
@@ -126,7 +139,8 @@ impl Holder {
             .get_or_insert(now.plus(self.lease * ACQUIRE_TIMEOUT_LEASES));
         // While suspended, send probes until a majority answers one. If only the replies are lost, real renewals would
         // delay the failover without ever resuming the lease. An answered probe allows exactly one real renewal.
-        let is_probe = !std::mem::take(&mut self.probe_answered) && self.is_suspended(now);
+        let is_probe = self.is_suspended(now) && !self.probe_answered;
+        self.probe_answered = false;
         let round = self.next_round;
         self.next_round += 1;
         self.rounds.insert(
@@ -160,8 +174,8 @@ impl Holder {
         if !voters.is_majority(&pending.acks) {
             return false;
         }
-        // The round was a probe. It gives no lease, but lets the next round be a real renewal.
-        if pending.lease.is_zero() {
+        // A probe gives no lease, but lets the next round be a real renewal.
+        if pending.is_probe() {
             self.probe_answered = true;
             return false;
         }
@@ -215,8 +229,10 @@ impl Holder {
     /// renewal.
     #[must_use]
     pub fn ends_at(&self) -> Option<ClockReading> {
-        let resumable = self.deadline.map(|deadline| deadline.plus(self.suspension_limit));
-        resumable.or(self.acquire_deadline)
+        match self.deadline {
+            Some(deadline) => Some(deadline.plus(self.suspension_limit)),
+            None => self.acquire_deadline,
+        }
     }
 
     fn end_if_expired(&mut self, now: ClockReading) {

@@ -28,15 +28,21 @@ pub struct Voter {
     /// The end of the quarantine. Promises from before the last start are forgotten, and any of them may be binding
     /// until then.
     quarantine_until: ClockReading,
-    /// The latest fence receipt: its epoch, and the incarnation of the agent that issued it.
-    fenced: (Epoch, u64),
+    /// The holder that issued the latest fence receipt. The receipt covers it and all earlier ones.
+    fenced: HolderId,
+}
+
+/// One run of the holder's agent within an epoch. A later epoch, or a later start within one, compares greater.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct HolderId {
+    epoch: Epoch,
+    incarnation: u64,
 }
 
 /// The latest promise that the voter has given: at time `at`, binding until `until`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Promise {
-    epoch: Epoch,
-    incarnation: u64,
+    holder: HolderId,
     at: ClockReading,
     until: ClockReading,
     /// How long after `at` the voter waits for the holder's agent to restart. Safety does not depend on it.
@@ -64,7 +70,7 @@ impl Voter {
             promise_limit,
             promise: None,
             quarantine_until: now.plus(promise_limit),
-            fenced: (Epoch(0), 0),
+            fenced: HolderId::default(),
         }
     }
 
@@ -94,22 +100,25 @@ impl Voter {
         duration: Duration,
         now: ClockReading,
     ) -> RenewAnswer {
+        let holder = HolderId { epoch, incarnation };
         if epoch < self.pledge {
             return RenewAnswer::Pledged { to: self.pledge };
         }
         // A fence receipt covers this renewal, so the holder has already stopped its server.
-        if (epoch, incarnation) <= self.fenced {
+        if holder <= self.fenced {
             return RenewAnswer::Pledged {
-                to: self.fenced.0.next(),
+                to: self.fenced.epoch.next(),
             };
         }
         if duration > self.promise_limit {
             return RenewAnswer::TooLong;
         }
         if let Some(current) = self.promise
-            && current.epoch > epoch
+            && current.holder.epoch > epoch
         {
-            return RenewAnswer::Pledged { to: current.epoch };
+            return RenewAnswer::Pledged {
+                to: current.holder.epoch,
+            };
         }
         // A request for a promise of zero only tests the connection. A holder with an expired lease sends it, and it
         // does not bind the voter.
@@ -124,8 +133,7 @@ impl Voter {
         // A shorter promise never replaces a longer one: the holder may miss this reply and keep relying on the earlier
         // promise.
         self.promise = Some(Promise {
-            epoch,
-            incarnation,
+            holder,
             at: now,
             until: self.promise.map_or(until, |current| current.until.later(until)),
             restart_wait: Duration::ZERO,
@@ -137,7 +145,7 @@ impl Voter {
     /// release until `restart_wait` after the last renewal. The next renewal or a fence receipt cancels the delay.
     pub fn await_restart(&mut self, epoch: Epoch, incarnation: u64, restart_wait: Duration) {
         if let Some(promise) = &mut self.promise
-            && (promise.epoch, promise.incarnation) == (epoch, incarnation)
+            && promise.holder == (HolderId { epoch, incarnation })
         {
             promise.restart_wait = restart_wait;
         }
@@ -149,7 +157,11 @@ impl Voter {
     /// A promise to a later incarnation still is, because the receipt may arrive after the holder's agent has restarted
     /// and renewed again. For the same reason, a receipt does not end the quarantine.
     pub fn on_receipt(&mut self, receipt: &FenceReceipt) {
-        self.fenced = self.fenced.max((receipt.epoch, receipt.incarnation));
+        let issuer = HolderId {
+            epoch: receipt.epoch,
+            incarnation: receipt.incarnation,
+        };
+        self.fenced = self.fenced.max(issuer);
     }
 
     /// Returns how much longer this voter is bound to epochs below `next`; zero if it may release them now.
@@ -164,7 +176,7 @@ impl Voter {
         // Unless a fence receipt covers it, a promise binds until it has expired on both clocks, and any wait for a
         // restart is over.
         let promised = match self.promise {
-            Some(promise) if (promise.epoch, promise.incarnation) > self.fenced => {
+            Some(promise) if promise.holder > self.fenced => {
                 now.until_all(promise.until.later(promise.at.plus(promise.restart_wait)))
             }
             _ => Duration::ZERO,
@@ -188,7 +200,7 @@ impl Voter {
     #[must_use]
     pub fn report(&self, next: Epoch, now: ClockReading) -> VoterReport {
         VoterReport {
-            epoch: self.promise.map_or(Epoch(0), |promise| promise.epoch),
+            epoch: self.promise.map_or(Epoch(0), |promise| promise.holder.epoch),
             bound_for: self.bound_for(next, now),
             quarantine: now.until_all(self.quarantine_until),
             silent_for: self.promise.map(|promise| now.since_longest(promise.at)),

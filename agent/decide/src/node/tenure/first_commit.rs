@@ -1,0 +1,80 @@
+//! Decides how long a newly promoted primary keeps its *lease* (its time-limited permission to be primary) while its
+//! first commit is not acknowledged.
+//!
+//! The *first commit* is a write that the agent makes after the promotion, and that the synchronous standbys must
+//! confirm. The node releases the lease only if that has stalled and a *successor*, another node, could do better.
+
+use super::{Justification, Tenure, keep_during, release_to_successor};
+use crate::node::NodeView;
+use crate::node::successor::{NoSuccessor, successor};
+use agent_core::cluster::SyncMode;
+use agent_core::view::{NodeReport, PrimaryView, Server};
+use std::time::Duration;
+use units::HumanDuration;
+
+/// How long a promoted server may wait for its first commit while no standby is catching up.
+pub(super) const FIRST_COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A streaming standby that lags by more bytes than this is still catching up.
+const CATCH_UP_BYTES: u64 = 16 << 20;
+
+/// Keeps the lease of a promoted server until its first commit has stalled, and another node could do better.
+pub(super) fn await_first_commit(view: &NodeView<'_>, primary: &PrimaryView) -> Tenure {
+    let limit = first_commit_limit(view, primary);
+    let is_stalled = view.memory.stall.stalled_for(view.now) >= limit;
+    if !is_stalled || view.peers.iter().any(|peer| is_catching_up(view, primary, peer)) {
+        return keep_during("waiting for the first commit to be acknowledged");
+    }
+    if view.state.promotion_pause().is_some() {
+        return Tenure::Keep(Justification::Paused);
+    }
+    let problem = format!(
+        "the first commit of the new primary was not acknowledged within {}",
+        HumanDuration(limit)
+    );
+    if lacks_synchronous_standbys(view) {
+        let why = NoSuccessor::TooFewStandbys;
+        return Tenure::Keep(Justification::NoSuccessor { problem, why });
+    }
+    release_to_successor(view, "holder-stalls", problem)
+}
+
+/// Returns how long the first commit may make no progress. The voters replace an established `strict` primary that has
+/// lacked its standbys for `service_window_ms`, so a new one that its standbys do not reach gets no longer than that.
+fn first_commit_limit(view: &NodeView<'_>, primary: &PrimaryView) -> Duration {
+    let state = &view.state;
+    let streaming = state.members_streaming(&primary.standbys);
+    let lacks_standbys = streaming.len() < state.required_standbys() as usize;
+    if state.settings.sync_mode == SyncMode::Strict && lacks_standbys {
+        FIRST_COMMIT_STALL_TIMEOUT.min(Duration::from_millis(state.settings.service_window_ms()))
+    } else {
+        FIRST_COMMIT_STALL_TIMEOUT
+    }
+}
+
+/// Returns whether fewer standbys are running than a commit needs. Any other primary would then wait too.
+fn lacks_synchronous_standbys(view: &NodeView<'_>) -> bool {
+    let running = view.peers.iter().filter(|peer| {
+        let server = peer.pg.as_ref().map(|pg| &pg.server);
+        matches!(server, Some(Server::Standby(_))) && view.state.may_be_synchronous(peer.node)
+    });
+    let required = view.state.sync_rule().map_or(0, |rule| rule.k);
+    // After a failover, this node would be a standby and the successor would not. That normally leaves the count
+    // unchanged. It adds one if this node may be synchronous, and the successor may not and so was not counted.
+    let failover_adds_standby = view.state.may_be_synchronous(view.me)
+        && successor(view).is_ok_and(|it| !view.state.may_be_synchronous(it));
+    running.count() + usize::from(failover_adds_standby) < required as usize
+}
+
+/// Returns whether a standby has WAL to replay or receive before it can acknowledge a commit of any primary.
+fn is_catching_up(view: &NodeView<'_>, primary: &PrimaryView, peer: &NodeReport) -> bool {
+    let Some(Server::Standby(standby)) = peer.pg.as_ref().map(|pg| &pg.server) else {
+        return false;
+    };
+    let is_streaming = standby.receiver.as_ref().is_some_and(|it| it.streaming);
+    let backlog = match is_streaming {
+        true => primary.position.lsn.bytes_since(standby.position.lsn),
+        false => standby.position.lsn.bytes_since(standby.replay),
+    };
+    backlog > CATCH_UP_BYTES && view.state.may_be_synchronous(peer.node)
+}
