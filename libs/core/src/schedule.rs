@@ -27,6 +27,7 @@ const MONTHS: [&str; 12] = [
 
 const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 86_400_000;
+const MINUTES_PER_DAY: u64 = DAY_MS / MINUTE_MS;
 /// How many days ahead to search for a due time. A leap day occurs within any eight years.
 const DAYS_AHEAD: u64 = 366 * 8;
 
@@ -142,26 +143,10 @@ impl Schedule {
         if zone.is_none() && words.len() == 6 {
             zone = words.pop_if(|word| word.starts_with(|c: char| c.is_ascii_alphabetic()));
         }
-        // The stored form has month numbers instead of names, and ends with the canonical zone name unless that is UTC.
-        let mut fields: Vec<String> = words.into_iter().map(str::to_ascii_lowercase).collect();
-        let [_, _, _, month, _] = fields.as_mut_slice() else {
-            return Err(ScheduleError::Form);
-        };
-        for (number, name) in (1..).zip(MONTHS) {
-            *month = month.replace(name, &number.to_string());
-        }
+        // The stored form ends with the canonical zone name, unless that is UTC.
+        let mut fields = normalize_cron_fields(&words)?;
         if let Some(name) = zone.filter(|name| !name.eq_ignore_ascii_case("UTC")) {
-            let found = TimeZone::get(name).ok();
-            // "localtime" can differ between nodes.
-            let canonical = found
-                .as_ref()
-                .and_then(TimeZone::iana_name)
-                .filter(|name| *name != "localtime");
-            fields.push(
-                canonical
-                    .ok_or_else(|| ScheduleError::Zone(name.to_owned()))?
-                    .to_owned(),
-            );
+            fields.push(canonical_zone_name(name)?);
         }
         let stored = fields.join(" ");
         Schedule::parse(&stored)?;
@@ -261,7 +246,7 @@ impl Cron {
                 return Some(day * DAY_MS + minute * MINUTE_MS);
             }
             // On earlier days, search from the last minute of the day, 23:59.
-            latest_minute = 1439;
+            latest_minute = MINUTES_PER_DAY - 1;
         }
         None
     }
@@ -306,19 +291,18 @@ impl Cron {
 
     /// Returns the last matching minute of `day` up to `latest`. Minutes are counted from midnight.
     fn last_minute(&self, day: u64, latest: u64) -> Option<u64> {
-        let day_matches = self.matches_day(day);
-        day_matches
-            .then(|| (0..=latest).rev().find(|minute| self.matches_minute(*minute)))
-            .flatten()
+        if !self.matches_day(day) {
+            return None;
+        }
+        (0..=latest).rev().find(|minute| self.matches_minute(*minute))
     }
 
-    /// Returns the first matching minute of `day` from `earliest` onward. Minutes are counted from midnight, so they
-    /// are below 1440.
+    /// Returns the first matching minute of `day` from `earliest` onward. Minutes are counted from midnight.
     fn first_minute(&self, day: u64, earliest: u64) -> Option<u64> {
-        let day_matches = self.matches_day(day);
-        day_matches
-            .then(|| (earliest..1440).find(|minute| self.matches_minute(*minute)))
-            .flatten()
+        if !self.matches_day(day) {
+            return None;
+        }
+        (earliest..MINUTES_PER_DAY).find(|minute| self.matches_minute(*minute))
     }
 }
 
@@ -345,6 +329,27 @@ fn first_reached(zone: &TimeZone, local: u64) -> Option<u64> {
         at = zone.following(at).next()?.timestamp();
     }
     u64::try_from(at.as_millisecond()).ok()
+}
+
+/// Converts the five cron fields to lowercase, with month numbers instead of names.
+fn normalize_cron_fields(words: &[&str]) -> Result<Vec<String>, ScheduleError> {
+    let mut fields: Vec<String> = words.iter().map(|word| word.to_ascii_lowercase()).collect();
+    let [_, _, _, month, _] = fields.as_mut_slice() else {
+        return Err(ScheduleError::Form);
+    };
+    for (number, name) in (1..).zip(MONTHS) {
+        *month = month.replace(name, &number.to_string());
+    }
+    Ok(fields)
+}
+
+fn canonical_zone_name(name: &str) -> Result<String, ScheduleError> {
+    let zone = TimeZone::get(name).ok();
+    match zone.as_ref().and_then(TimeZone::iana_name) {
+        // "localtime" can differ between nodes.
+        None | Some("localtime") => Err(ScheduleError::Zone(name.to_owned())),
+        Some(canonical) => Ok(canonical.to_owned()),
+    }
 }
 
 fn normalize_interval(text: &str) -> Result<String, ScheduleError> {

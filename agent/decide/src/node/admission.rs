@@ -1,72 +1,26 @@
 //! The admission rule: a server that has written WAL as a primary serves no client until that WAL is known to be in the
-//! granted history. See "Admission of a former primary" in `docs/safety.md`.
+//! granted history. It is then *admitted*. See "Admission of a former primary" in `docs/safety.md`.
 //!
-//! `pg_hba.conf` enforces the rule. But libpq abandons its host list at such a rejection, so the port is closed too: by
-//! the packet filter, or else by running the server on its Unix socket only.
+//! `discarded_commits` decides whether the rule applies, and this file keeps the clients out. `pg_hba.conf` rejects
+//! them. But libpq abandons its host list at such a rejection, so the port is closed too:
 //!
-//! A *grant* is the log entry that starts an *epoch*, a numbered period in which only one node (`state.holder`) may be
-//! primary. The *granted history* is the timeline history that those primaries have written. A node's `pledge` is the
-//! latest epoch that it has committed to, and its `lineage` the latest one whose history is known to contain its WAL.
+//! | Node | Until it is admitted, the server |
+//! |---|---|
+//! | has a *packet filter* (an optional firewall table) | runs, and the filter resets connections to its port |
+//! | has none, and its successor is known | runs on its Unix socket only |
+//! | has none, during a failover | listens, because its WAL may be needed |
+//! | has none, and reaches no majority | stays stopped |
 //!
-//! The *packet filter* is the node's optional firewall table, which can reset connections to the server's port. A
-//! server is *admitted* once the rule no longer applies to it.
+//! An *epoch* is a numbered period in which only one node (`state.holder`) may be primary. The *granted history* is the
+//! timeline history that those primaries have written. A node's `pledge` is the latest epoch that it has committed to,
+//! so a pledge beyond the current epoch means a failover.
 
-use super::{Conf, Decision, NodeAction, NodeMemory, NodeView};
+mod discarded_commits;
+
+use super::{Conf, Decision, NodeAction, NodeView};
 use agent_core::catalog::check;
-use agent_core::cluster::{ClusterState, EpochRecord};
-use agent_core::ids::{Epoch, NodeId};
-use agent_core::view::{PgObservation, Server};
-use pg_formats::{ControlFile, ControlState};
-
-/// Returns whether the latest grant includes every commit of a primary that has not run since its clean shutdown.
-fn shutdown_is_in_grant(state: &ClusterState, control: ControlFile) -> bool {
-    let includes_it =
-        |at: pg_formats::Position| at.timeline == control.timeline && control.checkpoint <= at.lsn;
-    control.state == ControlState::ShutDown && state.granted_at.is_some_and(includes_it)
-}
-
-/// Returns the grant under which the node `me` has itself written its newest timeline.
-fn own_grant<'a>(state: &'a ClusterState, me: NodeId, pg: &PgObservation) -> Option<&'a EpochRecord> {
-    let grant = state.last_grant_of_timeline(pg.control?.newest_timeline());
-    grant.filter(|grant| grant.holder == me)
-}
-
-impl NodeMemory {
-    /// Returns whether the node `me`, as a standby, may have commits that the next primary lacks.
-    #[must_use]
-    pub fn may_have_discarded_commits(
-        &self,
-        state: &ClusterState,
-        me: NodeId,
-        pledge: Epoch,
-        pg: &PgObservation,
-    ) -> bool {
-        // A restored server is open for inspection, and no grant describes the history of a standby cluster.
-        if self.restored.is_some() || state.is_standby_cluster() {
-            return false;
-        }
-        let own_wal_is_unverified =
-            own_grant(state, me, pg).is_some_and(|grant| !self.is_in_granted_history(state, grant, pg));
-        // An outdated state lacks the node's grant, but its own files show a later epoch and timeline.
-        let knows_later_epoch =
-            pledge > state.epoch || self.lineage.is_some_and(|lineage| lineage > state.epoch);
-        let has_later_timeline = pg.control.is_some_and(|it| it.newest_timeline() > state.timeline);
-        let may_lack_own_grant = knows_later_epoch && has_later_timeline;
-        // `diverged` marks data that was written to without a grant.
-        own_wal_is_unverified || may_lack_own_grant || pg.diverged.is_some()
-    }
-
-    /// Returns whether the WAL that this node wrote as the primary of `grant` is known to be in the granted history.
-    fn is_in_granted_history(&self, state: &ClusterState, grant: &EpochRecord, pg: &PgObservation) -> bool {
-        let is_primary_again = state.holder == Some(grant.holder) && grant.timeline < state.timeline;
-        let successor_has_all_wal = grant.epoch < state.epoch
-            && pg
-                .control
-                .is_some_and(|control| shutdown_is_in_grant(state, control));
-        let has_followed_later_primary = self.lineage > Some(grant.epoch);
-        is_primary_again || successor_has_all_wal || has_followed_later_primary
-    }
-}
+use agent_core::view::Server;
+use discarded_commits::own_grant;
 
 impl Conf {
     /// Returns this configuration for a server that may have discarded commits, or not.
@@ -126,8 +80,8 @@ impl NodeView<'_> {
         state_names_successor || peer_has_later_lease
     }
 
-    /// Returns whether the packet filter should refuse all connections. No primary exists while a standby catches up, so
-    /// the port may open for that.
+    /// Returns whether the packet filter should refuse all connections. No primary exists while a standby catches up,
+    /// so the port may open for that.
     pub(super) fn closes_port(&self) -> bool {
         let is_running = matches!(
             self.pg.server,
@@ -137,14 +91,19 @@ impl NodeView<'_> {
     }
 }
 
-/// Stops a standby that runs on its socket only, once it should listen. An operator may have started it that way, so a
-/// pause prevents this, unless the node is a former primary or a change of primary was requested.
+/// Stops a standby that runs on its socket only, once it should listen.
 pub(super) fn reopen_port(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let is_closed = view.pg.socket_only && matches!(view.pg.server, Server::Standby(_));
-    let may_restart =
-        || view.state.promotion_pause().is_none() || own_grant(&view.state, view.me, &view.pg).is_some();
-    (is_closed && !view.needs_socket_only() && may_restart())
-        .then(|| Decision::execute("restart-to-listen", NodeAction::Stop))
+    if !is_closed || view.needs_socket_only() {
+        return None;
+    }
+    // During a pause, an operator may have started it that way, unless the node is a former primary. A requested
+    // change of primary overrides the pause.
+    let is_former_primary = own_grant(&view.state, view.me, &view.pg).is_some();
+    if view.state.promotion_pause().is_some() && !is_former_primary {
+        return None;
+    }
+    Some(Decision::execute("restart-to-listen", NodeAction::Stop))
 }
 
 /// Keeps a former primary stopped while its port would be open to clients, and fewer than a majority of the voters

@@ -110,8 +110,8 @@ fn decide_for_server(
     }
 }
 
-/// Returns whether the other cluster has taken over, and this standby still has copies of the former primary's slots. SQL
-/// cannot drop a synchronized one, so they are removed at a start.
+/// Returns whether the other cluster has taken over, and this standby still has copies of the former primary's slots.
+/// SQL cannot drop a synchronized one, so they are removed at a start.
 fn has_stranded_slots(view: &NodeView<'_>) -> bool {
     view.memory.removed_slots_of != Some(view.state.epoch)
         && view
@@ -158,22 +158,9 @@ fn decide_for_starting_server(
     }
 }
 
-/// Chooses the server of the source cluster to connect to: the current one while it streams, and otherwise each in
-/// turn.
+/// Chooses the server of the source cluster to connect to.
 pub(super) fn choose_source_server(view: &NodeView<'_>, site: &SourceSite) -> Upstream {
-    let current = view.conf.as_ref().and_then(|conf| conf.upstream.as_ref());
-    let current = current.and_then(|current| {
-        let mut servers = site.servers.iter();
-        servers.position(|(host, port)| (host, *port) == (&current.host, current.port))
-    });
-    let waited = view.without_stream_for();
-    let count = site.servers.len().max(1);
-    // Move on by one server for each elapsed timeout and each failed job.
-    let next_index = waited.as_secs() / SOURCE_SERVER_TIMEOUT.as_secs() + u64::from(view.memory.jobs_failed);
-    let next_index = usize::try_from(next_index).unwrap_or(0) % count;
-    let index = current
-        .filter(|_| waited < SOURCE_SERVER_TIMEOUT)
-        .unwrap_or(next_index);
+    let index = source_server_index(view, site);
     let (host, port) = site.servers.get(index).cloned().unwrap_or_default();
     Upstream {
         host,
@@ -183,6 +170,23 @@ pub(super) fn choose_source_server(view: &NodeView<'_>, site: &SourceSite) -> Up
         certified: false,
         outside: true,
     }
+}
+
+/// Keeps the current server while it streams, and otherwise tries each in turn.
+fn source_server_index(view: &NodeView<'_>, site: &SourceSite) -> usize {
+    let waited = view.without_stream_for();
+    if waited < SOURCE_SERVER_TIMEOUT
+        && let Some(current) = view.conf.as_ref().and_then(|conf| conf.upstream.as_ref())
+        && let Some(index) = site
+            .servers
+            .iter()
+            .position(|(host, port)| *host == current.host && *port == current.port)
+    {
+        return index;
+    }
+    // Move on by one server for each elapsed timeout and each failed job.
+    let attempts = waited.as_secs() / SOURCE_SERVER_TIMEOUT.as_secs() + u64::from(view.memory.jobs_failed);
+    usize::try_from(attempts).unwrap_or(0) % site.servers.len().max(1)
 }
 
 /// Copies a data directory: the standby leader copies from the source cluster, and the other nodes from the leader.
