@@ -9,6 +9,7 @@ use crate::config::RepositoryConfig;
 use crate::error::Error;
 use crate::format::envelope::Encoding;
 use crate::format::keys;
+use crate::format::layout::MARKER;
 use crate::store::Store;
 use std::sync::Arc;
 
