@@ -1,5 +1,8 @@
-//! The health probes of the PostgreSQL server, each on its own thread: a query on a persistent session (`probe-kept`),
-//! a new login (`probe-fresh`) and a commit (`probe-commit`).
+//! The health probes of the PostgreSQL server. They run on three threads:
+//!
+//! * `probe-kept` queries the server's activity on a persistent session, and then checks that the postmaster can run.
+//! * `probe-fresh` opens a new session.
+//! * `probe-commit` commits a transaction.
 
 use super::{Shared, lock, now};
 use agent_core::stopwatch::Stopwatch;
@@ -21,28 +24,7 @@ pub(super) fn start(shared: &Arc<Shared>, instance: &Instance) -> std::io::Resul
     spawn_probe_thread("probe-kept", shared, async move |shared: &Shared| {
         let mut probe = SessionProbe::default();
         while !shared.stopped() {
-            let start = lock(&shared.commits).period_start(now());
-            timed(
-                &shared.persistent_session,
-                probe.probe(&server, start, QUERY_TIMEOUT),
-            )
-            .await;
-            if probe.sends_backup {
-                *lock(&shared.backup_seen) = Some(Instant::now());
-            }
-            // A starved server often misses the timeout, so its last answer stays valid.
-            if probe.progress.is_some() {
-                *lock(&shared.is_cpu_bound) = probe.is_cpu_bound;
-            }
-            *lock(&shared.connections) = probe.connections;
-            if let Some((progress, committed)) = probe.progress {
-                lock(&shared.commits).record(now(), progress, start, committed);
-            }
-            let waited = probe.waiting_commit.as_ref().map(|(_, since)| since.elapsed());
-            *lock(&shared.commit_is_stuck) = waited.is_some_and(|waited| waited >= STUCK_COMMIT_AFTER);
-            if probe.serves_clients {
-                *lock(&shared.client_served) = Some(Instant::now());
-            }
+            probe_persistent_session(shared, &server, &mut probe).await;
             timed(&shared.postmaster, async {
                 server.health_probes().probe_postmaster()
             })
@@ -68,6 +50,43 @@ pub(super) fn start(shared: &Arc<Shared>, instance: &Instance) -> std::io::Resul
             tokio::time::sleep(PROBE_INTERVAL).await;
         }
     })
+}
+
+/// Queries the server's activity once, and stores the results in `shared`.
+async fn probe_persistent_session(shared: &Shared, server: &Instance, probe: &mut SessionProbe) {
+    // The commit rate is measured over a sliding period. The query counts the commits since the sample at its start.
+    let baseline = lock(&shared.commits).period_start(now());
+    timed(
+        &shared.persistent_session,
+        probe.probe(server, baseline, QUERY_TIMEOUT),
+    )
+    .await;
+    record_load(shared, probe);
+    if let Some((sample, commits_since_baseline)) = probe.progress {
+        lock(&shared.commits).record(now(), sample, baseline, commits_since_baseline);
+    }
+    record_client_activity(shared, probe);
+}
+
+/// Records what loads the server: a backup, CPU usage and connections.
+fn record_load(shared: &Shared, probe: &SessionProbe) {
+    if probe.sends_backup {
+        *lock(&shared.backup_seen) = Some(Instant::now());
+    }
+    // A starved server often misses the timeout, so its last answer stays valid.
+    if probe.progress.is_some() {
+        *lock(&shared.is_cpu_bound) = probe.is_cpu_bound;
+    }
+    *lock(&shared.connections) = probe.connections;
+}
+
+/// Records whether a commit is stuck, and when an application was last served.
+fn record_client_activity(shared: &Shared, probe: &SessionProbe) {
+    let waited = probe.waiting_commit.as_ref().map(|(_, since)| since.elapsed());
+    *lock(&shared.commit_is_stuck) = waited.is_some_and(|waited| waited >= STUCK_COMMIT_AFTER);
+    if probe.serves_clients {
+        *lock(&shared.client_served) = Some(Instant::now());
+    }
 }
 
 /// Spawns a thread with its own runtime, so that the probes cannot block each other.

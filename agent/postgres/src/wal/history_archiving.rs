@@ -18,7 +18,7 @@ use crate::{PgError, WalArchiver, data_directory::durable_file, wal::timeline_ma
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use pg_client::{Row, RowError};
-use pg_formats::{SystemId, TimelineId};
+use pg_formats::{SystemId, TimelineHistory, TimelineId};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -58,6 +58,37 @@ impl ArchiverStats {
     }
 }
 
+/// Why the archive may lack a history file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PendingReason {
+    /// The timeline ID was skipped, so its file is a placeholder.
+    Placeholder,
+    /// The primary of that timeline may have failed before it had archived its history.
+    Unconfirmed,
+}
+
+/// What `pg_wal` shows about the history file of one timeline. In the methods, `first` is the first timeline whose ID
+/// pgctl chose.
+struct LocalHistoryFile {
+    timeline: TimelineId,
+    exists: bool,
+    was_queued: bool,
+}
+
+impl LocalHistoryFile {
+    /// A node that was cloned lacks the older files, so a missing file counts as a skipped ID only if the timeline is
+    /// also not an ancestor of the current one.
+    fn is_skipped_id(&self, first: TimelineId, current_history: &TimelineHistory) -> bool {
+        let is_ancestor = current_history.end_of(self.timeline).is_some();
+        !self.exists && self.timeline > first && !is_ancestor
+    }
+
+    /// Whether the file exists here, but may never have reached the archive.
+    fn is_unconfirmed(&self, first: TimelineId) -> bool {
+        self.exists && (self.was_queued || self.timeline > first)
+    }
+}
+
 /// The progress of one history file.
 #[derive(Debug, Default)]
 struct HistoryFileState {
@@ -89,35 +120,53 @@ impl HistoryFileState {
         archiver: ArchiverStats,
         now: Instant,
     ) -> ArchiveStep {
-        // The archiver is known to work if it has archived another file since it last rejected this one. Only then does
-        // a rejection count against this file, rather than indicate an outage.
-        let archiver_works = self
-            .last_rejection
-            .is_none_or(|(_, archived)| archived != archiver.archived);
-        match self.failures_when_queued {
-            // The archiver has removed the `.ready` file, so it succeeded.
-            Some(_) if !ready => ArchiveStep::Archived,
-            // The archiver has failed since the file was queued, and on this very file.
-            Some(failed) if failed != archiver.failed && archiver.last_failed == Some(timeline) => {
-                self.failures_when_queued = None;
-                self.rejections += u32::from(archiver_works);
-                self.last_rejection = Some((now, archiver.archived));
-                ArchiveStep::Withdraw
-            }
-            // The file is not queued. Give up after too many rejections, or else queue it if it is worth a try.
-            None if archiver_works && self.rejections >= MAX_REJECTIONS => ArchiveStep::AssumeArchived,
-            None if archiver_works || self.last_rejection.is_some_and(|(at, _)| now >= at + RETRY_IDLE) => {
-                self.failures_when_queued = Some(archiver.failed);
-                ArchiveStep::Queue
-            }
-            // The file is queued and has no result yet, or its retry is not due.
-            _ => ArchiveStep::Wait,
+        let Some(failures_when_queued) = self.failures_when_queued else {
+            return self.advance_unqueued(archiver, now);
+        };
+        // The archiver has removed the `.ready` file, so it succeeded.
+        if !ready {
+            return ArchiveStep::Archived;
         }
+        let has_failed_since = archiver.failed != failures_when_queued;
+        if has_failed_since && archiver.last_failed == Some(timeline) {
+            self.record_rejection(archiver, now);
+            return ArchiveStep::Withdraw;
+        }
+        ArchiveStep::Wait
+    }
+
+    /// For a file that is not queued: gives up after too many rejections, or else queues it if it is worth a try.
+    fn advance_unqueued(&mut self, archiver: ArchiverStats, now: Instant) -> ArchiveStep {
+        let archiver_works = self.archiver_works(archiver);
+        if archiver_works && self.rejections >= MAX_REJECTIONS {
+            return ArchiveStep::AssumeArchived;
+        }
+        if archiver_works || self.last_rejection.is_some_and(|(at, _)| now >= at + RETRY_IDLE) {
+            self.failures_when_queued = Some(archiver.failed);
+            return ArchiveStep::Queue;
+        }
+        ArchiveStep::Wait
+    }
+
+    /// A rejection counts against this file only if the archiver works. Otherwise it indicates an outage.
+    fn record_rejection(&mut self, archiver: ArchiverStats, now: Instant) {
+        if self.archiver_works(archiver) {
+            self.rejections += 1;
+        }
+        self.failures_when_queued = None;
+        self.last_rejection = Some((now, archiver.archived));
+    }
+
+    /// Whether the archiver has never rejected this file, or has archived another file since it last did.
+    fn archiver_works(&self, archiver: ArchiverStats) -> bool {
+        self.last_rejection
+            .is_none_or(|(_, archived)| archived != archiver.archived)
     }
 }
 
 impl WalArchiver<'_> {
-    /// On the primary of timeline `current`, waits until the external archive has a history file for every lower ID.
+    /// On the primary of timeline `current`, removes the mark that an interrupted promotion may have left in the parent's
+    /// history file. Then waits until the external archive, if there is one, has a history file for every lower ID.
     /// `first` is the first timeline whose ID pgctl chose.
     ///
     /// # Errors
@@ -127,6 +176,11 @@ impl WalArchiver<'_> {
         self.instance
             .run_blocking(move |instance| remove_mark_from_parent(instance.data_dir(), current))
             .await?;
+        self.complete_external_archive(first, current).await
+    }
+
+    /// Archives the history files below `current` and records the completion, unless no external archive is in use.
+    async fn complete_external_archive(self, first: TimelineId, current: TimelineId) -> Result<(), PgError> {
         if !self.instance.user_settings().has_external_archive() {
             return Ok(());
         }
@@ -187,39 +241,55 @@ impl WalArchiver<'_> {
         Ok(())
     }
 
-    /// Lists the history files that the archive may lack, and writes the placeholders among them. The files up to
-    /// timeline `recorded` are known to be archived, and timeline 1 has no history file.
+    /// Writes the placeholders that the archive may lack, and returns the initial state of every file that it may lack.
     fn prepare_pending_files(
         self,
         first: TimelineId,
         recorded: Option<TimelineId>,
         current: TimelineId,
     ) -> Result<BTreeMap<TimelineId, HistoryFileState>, PgError> {
+        let pending = self.withdraw_and_list_pending(first, recorded, current)?;
+        let placeholders = pending
+            .iter()
+            .filter(|(_, reason)| **reason == PendingReason::Placeholder)
+            .map(|(timeline, _)| *timeline);
+        self.instance.wal_files().write_placeholders(placeholders)?;
+        Ok(pending
+            .into_keys()
+            .map(|timeline| (timeline, HistoryFileState::default()))
+            .collect())
+    }
+
+    /// Takes the history files below `current` out of the queue, and returns those that the archive may lack. The files
+    /// up to timeline `recorded` are known to be archived.
+    fn withdraw_and_list_pending(
+        self,
+        first: TimelineId,
+        recorded: Option<TimelineId>,
+        current: TimelineId,
+    ) -> Result<BTreeMap<TimelineId, PendingReason>, PgError> {
         let data_dir = &self.config.data_dir;
         let history = wal_files::history(data_dir, current)?;
-        let (mut pending_files, mut placeholders) = (BTreeMap::new(), Vec::new());
+        let mut pending = BTreeMap::new();
+        // Timeline 1 has no history file.
         for timeline in (2..current.0).map(TimelineId) {
             // An earlier run may have left a file in the queue that another primary has archived since.
             let was_queued = self.withdraw(timeline)?;
             if recorded.is_some_and(|recorded| timeline <= recorded) {
                 continue;
             }
-            let exists = wal_files::history_path(data_dir, timeline).exists();
-            // A node that was cloned lacks the older files, so a missing file counts as a skipped ID only if the
-            // timeline is also not an ancestor of the current one (`end_of` returns `None`).
-            let is_skipped_id = !exists && timeline > first && history.end_of(timeline).is_none();
-            if is_skipped_id || is_placeholder(data_dir, timeline) {
-                placeholders.push(timeline);
-                pending_files.insert(timeline, HistoryFileState::default());
-            } else if exists && (was_queued || timeline > first) {
-                // The primary of that timeline may have failed before it had archived its history.
-                pending_files.insert(timeline, HistoryFileState::default());
+            let file = LocalHistoryFile {
+                timeline,
+                exists: wal_files::history_path(data_dir, timeline).exists(),
+                was_queued,
+            };
+            if file.is_skipped_id(first, &history) || is_placeholder(data_dir, timeline) {
+                pending.insert(timeline, PendingReason::Placeholder);
+            } else if file.is_unconfirmed(first) {
+                pending.insert(timeline, PendingReason::Unconfirmed);
             }
         }
-        self.instance
-            .wal_files()
-            .write_placeholders(placeholders.into_iter())?;
-        Ok(pending_files)
+        Ok(pending)
     }
 
     /// Takes the next step for each file, and returns those that are not archived yet.

@@ -1,6 +1,10 @@
 //! Generates the statement that reverts another, if that needs no knowledge of the previous schema. A rollout (a schema
 //! change run in steps) uses it to undo completed steps. `SELECT 1` is the undo statement when nothing needs to be
 //! reverted.
+//!
+//! An *online form* is a sequence of steps that replaces one blocking statement. For example, `ADD UNIQUE` becomes
+//! `CREATE UNIQUE INDEX CONCURRENTLY`, and then `ADD CONSTRAINT ... USING INDEX`. Its later steps work on objects that
+//! its earlier steps have prepared, so they can be reverted even where the same statement on its own cannot.
 
 use super::Step;
 use crate::catalog::Catalog;
@@ -20,23 +24,32 @@ pub fn undo_in_step(kind: &StatementKind, step: &Step, catalog: &Catalog) -> Opt
         } => Some(format!("DROP INDEX {}", table.in_same_schema(index.as_str()))),
         StatementKind::AlterTable {
             table,
-            parts,
+            parts: subcommands,
             if_exists: false,
             only: false,
             ..
-        } => undo_actions(table, parts, step, catalog),
+        } => undo_actions(table, subcommands, step, catalog),
         _ => None,
     })
 }
 
-/// Reverts the subcommands that `undo_statement` cannot. An *online form* is a sequence of steps that replaces one
-/// blocking statement.
-fn undo_actions(table: &Name, parts: &[TablePart], step: &Step, catalog: &Catalog) -> Option<String> {
-    let resolved = catalog.resolve(table);
-    let alter = |action: String| format!("ALTER TABLE {table} {action}");
-    let drop_column = |column: &str| alter(format!("DROP COLUMN {}", quote(column)));
-    let actions: Vec<&TableAction> = parts.iter().map(|part| &part.action).collect();
+/// Reverts the `ALTER TABLE` subcommands that `undo_statement` cannot.
+fn undo_actions(table: &Name, subcommands: &[TablePart], step: &Step, catalog: &Catalog) -> Option<String> {
+    let actions: Vec<&TableAction> = subcommands.iter().map(|subcommand| &subcommand.action).collect();
+    if let Some(undo) = undo_default_of_new_column(table, &actions, step) {
+        return Some(undo);
+    }
+    let continues_online_form = step.parts_before > 0;
     match actions.as_slice() {
+        [action] if continues_online_form => undo_later_online_step(table, action, catalog),
+        _ => None,
+    }
+}
+
+/// Reverts a change to the default of a column that the same statement or step adds.
+fn undo_default_of_new_column(table: &Name, actions: &[&TableAction], step: &Step) -> Option<String> {
+    let drop_column = |column: &str| format!("ALTER TABLE {table} DROP COLUMN {}", quote(column));
+    match actions {
         // Dropping a new column also removes its default.
         [
             TableAction::AddColumn {
@@ -51,35 +64,40 @@ fn undo_actions(table: &Name, parts: &[TablePart], step: &Step, catalog: &Catalo
         {
             Some(NOTHING_TO_UNDO.to_owned())
         }
-        // The remaining cases are the later parts of an online form, whose earlier parts are known.
-        _ if step.parts_before == 0 => None,
-        [TableAction::SetNotNull(column)] => {
+        _ => None,
+    }
+}
+
+/// Reverts `action`, the only subcommand of a step of an online form other than the first.
+fn undo_later_online_step(table: &Name, action: &TableAction, catalog: &Catalog) -> Option<String> {
+    let resolved = catalog.resolve(table);
+    let subcommand = match action {
+        TableAction::SetNotNull(column) => {
             // DROP NOT NULL recurses, and would also remove a NOT NULL that a child table had before.
             let is_nullable = |child: &Name| {
                 catalog
                     .table(child)
                     .is_some_and(|child| !child.is_not_null(column))
             };
-            let children = catalog.descendants(&resolved);
-            children
-                .iter()
-                .all(is_nullable)
-                .then(|| alter(format!("ALTER COLUMN {} DROP NOT NULL", quote(column))))
+            if !catalog.descendants(&resolved).iter().all(is_nullable) {
+                return None;
+            }
+            format!("ALTER COLUMN {} DROP NOT NULL", quote(column))
         }
-        [TableAction::DropConstraint { name, .. }] => {
+        TableAction::DropConstraint { name, .. } => {
             let body = &catalog.constraint(&resolved, name)?.body;
-            Some(alter(format!("ADD CONSTRAINT {} {body} NOT VALID", quote(name))))
+            format!("ADD CONSTRAINT {} {body} NOT VALID", quote(name))
         }
-        [TableAction::AddConstraint(constraint)]
+        // With USING INDEX, dropping the constraint also drops the index, so `undo_subcommand` refuses. Here it is
+        // safe: an earlier step of the online form has built the index, so no index of the original schema is lost.
+        TableAction::AddConstraint(constraint)
             if matches!(constraint.kind, ConstraintKind::Unique { .. }) =>
         {
-            Some(alter(format!(
-                "DROP CONSTRAINT {}",
-                quote(constraint.name.as_ref()?)
-            )))
+            format!("DROP CONSTRAINT {}", quote(constraint.name.as_ref()?))
         }
-        _ => None,
-    }
+        _ => return None,
+    };
+    Some(format!("ALTER TABLE {table} {subcommand}"))
 }
 
 /// Returns the statement that reverts `statement_kind`, or `None` if there is none or it would be slow.
@@ -117,26 +135,26 @@ pub fn undo_statement(statement_kind: &StatementKind) -> Option<String> {
             table,
             only,
             if_exists: false,
-            parts,
-        } => undo_alter_table(table, *only, parts)?,
+            parts: subcommands,
+        } => undo_alter_table(table, *only, subcommands)?,
         StatementKind::Analyze { .. } | StatementKind::Comment { .. } => NOTHING_TO_UNDO.to_owned(),
         _ => return None,
     })
 }
 
 /// Reverts the subcommands in reverse order. `only` is whether the statement has `ONLY`.
-fn undo_alter_table(table: &Name, only: bool, parts: &[TablePart]) -> Option<String> {
-    if let [part] = parts
-        && let TableAction::Rename(to) = &part.action
+fn undo_alter_table(table: &Name, only: bool, subcommands: &[TablePart]) -> Option<String> {
+    if let [subcommand] = subcommands
+        && let TableAction::Rename(to) = &subcommand.action
     {
         let renamed = table.in_same_schema(to.clone());
         return Some(format!("ALTER TABLE {renamed} RENAME TO {}", quote(&table.name)));
     }
     let mut undone = Vec::new();
-    for part in parts.iter().rev() {
+    for subcommand in subcommands.iter().rev() {
         // A constraint can stay validated, so there is nothing to revert.
-        if !matches!(part.action, TableAction::ValidateConstraint(_)) {
-            undone.push(undo_subcommand(part)?);
+        if !matches!(subcommand.action, TableAction::ValidateConstraint(_)) {
+            undone.push(undo_subcommand(subcommand)?);
         }
     }
     if undone.is_empty() {
@@ -146,9 +164,9 @@ fn undo_alter_table(table: &Name, only: bool, parts: &[TablePart]) -> Option<Str
     Some(format!("ALTER TABLE {only}{table} {}", undone.join(", ")))
 }
 
-/// Returns the subcommand that reverts `part`, if there is one.
-fn undo_subcommand(part: &TablePart) -> Option<String> {
-    Some(match &part.action {
+/// Returns the subcommand that reverts `subcommand`, if there is one.
+fn undo_subcommand(subcommand: &TablePart) -> Option<String> {
+    Some(match &subcommand.action {
         TableAction::AddColumn {
             column,
             if_not_exists: false,

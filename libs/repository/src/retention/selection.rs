@@ -15,8 +15,9 @@
 //!
 //! Terms:
 //! * A *chain* is a full backup with its incremental backups.
-//! * A backup is *restorable* if its chain and the WAL that makes it consistent exist, and *reliable* if no
-//!   verification or drill has found fault with its chain.
+//! * A backup is *restorable* if its chain and the WAL that makes it consistent exist.
+//! * A backup is *reliable* if no backup in its chain was taken from damaged source pages, from defective WAL summaries
+//!   or on a node that later differed from the primary, and no verification or drill has found fault with the chain.
 //! * The *current history* is the timeline that the cluster used last, with its ancestors up to their forks.
 //! * A *successor* is a cluster that has replaced this one in a major upgrade.
 

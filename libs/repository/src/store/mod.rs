@@ -74,7 +74,8 @@ pub(crate) struct Store {
     remote: bool,
     /// How long a call is repeated while a bucket is unavailable.
     retry_time: Duration,
-    /// Whether any call has succeeded. Until then, a call without a response is not repeated.
+    /// Whether a call made through `Store::retry` has succeeded; other calls do not set it. Until then, a call without a
+    /// response is not repeated.
     has_responded: Arc<AtomicBool>,
     /// Limits the number of calls in progress. It is set only for a directory, where each call blocks a thread until it
     /// returns, even after a timeout.
