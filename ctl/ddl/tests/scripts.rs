@@ -220,6 +220,26 @@ fn context_dependent_rules_fire_once_and_only_in_context() {
         // A subscriber does not have the new column yet.
         ("H79", published, "ALTER TABLE t ADD c int;", 1),
         ("H79", SCHEMA, "ALTER TABLE t ADD c int;", 0),
+        // A table that is dropped from a publication is locked, and stays published only by other publications.
+        ("H69", published, "ALTER PUBLICATION u DROP TABLE t;", 1),
+        (
+            "H79",
+            SCHEMA,
+            "ALTER PUBLICATION p DROP TABLE t; ALTER TABLE t ADD c int;",
+            0,
+        ),
+        (
+            "H79",
+            published,
+            "ALTER PUBLICATION u DROP TABLE t; ALTER TABLE t ADD c int;",
+            0,
+        ),
+        (
+            "H79",
+            published,
+            "CREATE PUBLICATION v FOR TABLE t; ALTER PUBLICATION v DROP TABLE t; ALTER TABLE t ADD c int;",
+            1,
+        ),
         // A foreign key without an index, and a duplicate index.
         (
             "H80",

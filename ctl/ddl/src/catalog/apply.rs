@@ -65,6 +65,7 @@ impl Catalog {
             StatementKind::Publication {
                 name,
                 tables,
+                drops_tables,
                 all_tables,
                 ..
             } => {
@@ -72,7 +73,12 @@ impl Catalog {
                     self.publishes_all = Some(name.clone());
                 }
                 for table in tables {
-                    self.published.insert(self.resolve(table), name.clone());
+                    let table = self.resolve(table);
+                    let publications = self.published.entry(table).or_default();
+                    publications.retain(|publication| publication != name);
+                    if !*drops_tables {
+                        publications.push(name.clone());
+                    }
                 }
             }
             // Apply the data-modifying statements of the `WITH` clause, and then the main statement.

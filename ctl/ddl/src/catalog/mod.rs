@@ -42,8 +42,8 @@ pub struct Catalog {
     pub implicit_functions: BTreeSet<String>,
     /// Triggers and rules, which add side effects to statements on their table.
     pub triggers: Vec<Trigger>,
-    /// Maps each published table to its publication.
-    pub published: BTreeMap<Name, String>,
+    /// Maps a table to the publications that list it, in the order in which it was added.
+    pub published: BTreeMap<Name, Vec<String>>,
     /// The name of a `FOR ALL TABLES` publication, if there is one.
     pub publishes_all: Option<String>,
     /// The 1-based number of the file being analyzed, or 0 while the existing schema is loaded. Files that are deployed
@@ -317,11 +317,12 @@ impl Catalog {
             .find(|constraint| constraint.name.as_deref() == Some(name))
     }
 
-    /// Returns the publication that includes the table.
+    /// Returns a publication that includes the table.
     #[must_use]
     pub fn publication_of(&self, table: &Name) -> Option<&str> {
         self.published
             .get(table)
+            .and_then(|publications| publications.last())
             .or(self.publishes_all.as_ref())
             .map(String::as_str)
     }

@@ -36,8 +36,8 @@ impl Catalog {
         for trigger in self.triggers.iter_mut().filter(|trigger| trigger.table == *from) {
             trigger.table = to.clone();
         }
-        if let Some(publication) = self.published.remove(from) {
-            self.published.insert(to.clone(), publication);
+        if let Some(publications) = self.published.remove(from) {
+            self.published.insert(to.clone(), publications);
         }
         // Finally move the table itself, which may have a foreign key to itself.
         if let Some(mut table) = self.take_table(from) {

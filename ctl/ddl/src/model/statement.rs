@@ -140,6 +140,8 @@ pub enum StatementKind {
         /// The name of the publication that is created, altered or dropped.
         name: String,
         tables: Vec<Name>,
+        /// Whether `tables` are removed from the publication (`DROP TABLE`) rather than published.
+        drops_tables: bool,
         all_tables: bool,
         alter: bool,
     },

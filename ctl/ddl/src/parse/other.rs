@@ -107,8 +107,7 @@ impl Cursor<'_, '_> {
         let name = self.ident()?;
         let mut tables = Vec::new();
         // Publishing all tables of a schema is treated like publishing all tables of the database.
-        let mut all_tables = false;
-        if self.eat_any(&[
+        let all_tables = self.eat_any(&[
             "for all tables",
             "set all tables",
             "for all sequences , all tables",
@@ -116,9 +115,11 @@ impl Cursor<'_, '_> {
             "for tables in schema",
             "set tables in schema",
             "add tables in schema",
-        ]) {
-            all_tables = true;
-        } else if self.eat_any(&["for table", "set table", "add table", "drop table"]) {
+        ]);
+        let drops_tables = !all_tables && self.eat_any(&["drop table"]);
+        let publishes_tables =
+            !all_tables && !drops_tables && self.eat_any(&["for table", "set table", "add table"]);
+        if drops_tables || publishes_tables {
             // Each table may have a column list and a row filter. Both are skipped.
             while let Some((table, _)) = self.table() {
                 tables.push(table);
@@ -135,6 +136,7 @@ impl Cursor<'_, '_> {
         Some(StatementKind::Publication {
             name,
             tables,
+            drops_tables,
             all_tables,
             alter,
         })
