@@ -47,6 +47,10 @@ const PADDING_BYTES: usize = 9_216;
 /// A transaction with an ID writes a commit record, and needs no privilege. The next probe sees whether it was flushed.
 const COMMIT_SQL: &str = ", pg_current_xact_id() AS xid";
 const TOO_MANY_CONNECTIONS: &str = "53300";
+/// Also reported for a file that the server may not access, or that is on a read-only file system.
+const INSUFFICIENT_PRIVILEGE: &str = "42501";
+/// Where the files are that a login and a commit need. A message names them in every language.
+const DATA_SUBDIRECTORIES: [&str; 5] = ["global/", "base/", "pg_tblspc/", "pg_wal/", "pg_xact/"];
 /// The SQLSTATE classes for insufficient resources, system errors and internal errors.
 const SERVER_FAULT_CLASSES: [&str; 3] = ["53", "58", "XX"];
 /// The server ends the session if this node disappears.
@@ -325,6 +329,9 @@ fn affects_all_clients(error: &Error) -> bool {
             if error.sqlstate == TOO_MANY_CONNECTIONS || error.details.contains("locks_per_transaction") =>
         {
             false
+        }
+        Error::Server(error) if error.sqlstate == INSUFFICIENT_PRIVILEGE => {
+            DATA_SUBDIRECTORIES.iter().any(|it| error.message.contains(it))
         }
         Error::Server(error) => SERVER_FAULT_CLASSES
             .iter()

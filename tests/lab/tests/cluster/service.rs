@@ -187,3 +187,22 @@ async fn a_primary_without_memory_for_a_handshake_is_replaced() -> Result<()> {
 async fn a_primary_without_memory_for_a_session_is_replaced() -> Result<()> {
     exhaust_memory(400).await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_that_may_not_open_its_files_is_replaced() -> Result<()> {
+    use std::os::unix::fs::PermissionsExt;
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "modes").timing("default").build()?;
+    let (first, address) = start_with_goods(&mut cluster).await?;
+    let map = cluster.node(&first).data_dir()?.join("global/pg_filenode.map");
+    std::fs::set_permissions(&map, std::fs::Permissions::from_mode(0o000))?;
+    let insert = "INSERT INTO goods VALUES (0)";
+    ensure!(
+        lab::sql::query(address, insert).await.is_err(),
+        "logins still work"
+    );
+    wait_for_new_primary(&cluster, &first).await?;
+    let second = cluster.node(&cluster.wait_for_primary(RECOVERY_TIMEOUT).await?);
+    second.sql(insert).await?;
+    wait_for_value(second.pg_address()?, "SELECT count(*) FROM goods", "1001").await
+}
