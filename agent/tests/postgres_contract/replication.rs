@@ -356,6 +356,23 @@ fn a_slot_that_was_created_just_before_a_demotion_follows_the_new_primarys() {
 }
 
 #[test]
+fn a_base_backup_of_a_standby_cannot_log_in_under_its_name() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let standby = fixture.standby_of(&primary, "n2").await;
+        let copy = fixture.node("copy");
+        let source = standby.upstream("copy");
+        copy.pg.data_copy().base_backup(&source, |_, _| {}).await.unwrap();
+        let conninfo = standby.value("SHOW primary_conninfo").await;
+        let passfile = conninfo.split(' ').find_map(|it| it.strip_prefix("passfile="));
+        // The WAL receiver resolves the path from its own data directory.
+        let passfile = passfile.expect("a password file");
+        assert!(standby.pg.data_dir().join(passfile).exists(), "{conninfo}");
+        assert!(!copy.pg.data_dir().join(passfile).exists(), "{conninfo}");
+    });
+}
+
+#[test]
 fn manages_own_slots_and_ignores_others() {
     on_each_version(|fixture| async move {
         let primary = fixture.primary("n1", 2).await;

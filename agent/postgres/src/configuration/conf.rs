@@ -20,7 +20,8 @@ use crate::configuration::certificates::remove_snakeoil;
 use crate::configuration::conf_text::{parse_setting, parse_settings};
 use crate::configuration::login_block::LOGIN_BLOCK_FILE;
 use crate::configuration::owned_settings::{
-    CLIENTS_PARAMETER, RESPECTED_PARAMETERS, clients_value, logical_slot_settings, managed_settings, passfile,
+    CLIENTS_PARAMETER, FORMER_PASSFILE, RESPECTED_PARAMETERS, clients_value, logical_slot_settings,
+    managed_settings, passfile,
 };
 use crate::{ConfigFiles, PgError, ServerConf, configuration::hba, data_directory::durable_file};
 use pg_conf_files::setting_lines;
@@ -52,6 +53,10 @@ impl ConfigFiles<'_> {
         // Replace any configuration file that the server's OS user cannot read with a copy that it owns.
         crate::configuration::hba_repair::restore_ownership(data_dir);
         let passfile_text = self.passfile_content(conf);
+        let former_passfile = data_dir.join(FORMER_PASSFILE);
+        if former_passfile.exists() {
+            durable_file::remove(&former_passfile)?;
+        }
         durable_file::replace_unsynced(&passfile(self.config), &passfile_text, FILE_MODE)?;
         // If the configuration is kept outside the data directory, as on Debian, copy it in.
         self.import_external_configuration()?;

@@ -133,9 +133,15 @@ pub(crate) fn logical_slot_settings(
     synchronize.into_iter().chain(feedback)
 }
 
+/// The WAL receiver's password file, relative to the data directory. Backup tools omit files with this prefix. A base
+/// backup of a standby thus cannot log in under that standby's name, and confirm commits in its place.
+pub(crate) const PASSFILE: &str = "pgsql_tmp.pgctl.pass";
+/// The password file of releases up to 0.5.0.
+pub(crate) const FORMER_PASSFILE: &str = "pgctl.pass";
+
 /// Returns the path of the WAL receiver's password file.
 pub fn passfile(config: &InstanceConfig) -> PathBuf {
-    config.data_dir.join("pgctl.pass")
+    config.data_dir.join(PASSFILE)
 }
 
 /// Returns the value of `primary_conninfo`, which is empty without an upstream. The WAL receiver tries the upstream
@@ -155,7 +161,6 @@ fn primary_conninfo(
         host += &format!(",{other_host}");
         port += &format!(",{other_port}");
     }
-    let passfile = passfile(config).display().to_string();
     let timeout_ms = (timeout_s * 1000).to_string();
     // The second option bypasses the block on logins during a major upgrade. It is always set, because a change of this
     // value would restart the WAL receiver during a cutover.
@@ -168,7 +173,7 @@ fn primary_conninfo(
         ("host", host.as_str()),
         ("port", &port),
         ("user", &credentials.replication_user),
-        ("passfile", &passfile),
+        ("passfile", PASSFILE),
         ("application_name", &upstream.application_name),
         ("connect_timeout", "2"),
         ("keepalives_idle", "2"),

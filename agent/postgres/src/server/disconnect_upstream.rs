@@ -5,7 +5,7 @@
 //! synchronous rule" in `docs/safety.md`.
 
 use crate::configuration::conf_text::parse_conninfo;
-use crate::configuration::owned_settings::passfile;
+use crate::configuration::owned_settings::{PASSFILE, passfile};
 use crate::processes::proc_table::Process;
 use crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
 use crate::sql::status_query::parse_upstream;
@@ -114,9 +114,8 @@ impl Standby<'_> {
         let is_cluster_member = parse_upstream(&conninfo).is_some_and(|upstream| !upstream.outside);
         let uses_replication_role =
             options.get("user") == Some(&self.instance.credentials().replication_user);
-        let uses_only_passfile = options.get("passfile")
-            == Some(&passfile(self.config).display().to_string())
-            && !options.contains_key("password");
+        let uses_only_passfile =
+            options.get("passfile").is_some_and(|file| file == PASSFILE) && !options.contains_key("password");
         is_cluster_member && uses_replication_role && uses_only_passfile
     }
 
