@@ -116,6 +116,7 @@ impl UpgradeExecutor<'_> {
             return Ok(());
         };
         self.attempt_cutover(&gate, &preparation, &pause).await?;
+        self.wait_for_end_of(UpgradePhase::CuttingOver).await;
         self.conclude_cutover(&new, &preparation, pause.began).await
     }
 
@@ -147,6 +148,7 @@ impl UpgradeExecutor<'_> {
             return Ok(());
         };
         self.attempt_rollback(&gate, &preparation, &pause).await?;
+        self.wait_for_end_of(UpgradePhase::RollingBack).await;
         self.conclude_rollback(&gate, &preparation, pause.began).await
     }
 
@@ -212,9 +214,9 @@ impl UpgradeExecutor<'_> {
         let state = self.upgrades.consensus.state();
         let upgrade = state.upgrade.as_ref();
         let Some(upgrade) = upgrade.filter(|it| it.phase == UpgradePhase::Switched) else {
-            return self
-                .clean_up_once_reverted(preparation, UpgradePhase::Following)
+            self.clean_up_if_reverted(preparation, UpgradePhase::Following)
                 .await;
+            return Ok(());
         };
         agent_ports::failpoint::reach("cutover-recorded");
         set_new_cluster_admission(&preparation.new_agent, new, upgrade.new_cluster_admission())
@@ -273,9 +275,9 @@ impl UpgradeExecutor<'_> {
         paused_at: Instant,
     ) -> Result<(), UpgradeError> {
         if self.current_phase() != Some(UpgradePhase::Following) {
-            return self
-                .clean_up_once_reverted(preparation, UpgradePhase::Switched)
+            self.clean_up_if_reverted(preparation, UpgradePhase::Switched)
                 .await;
+            return Ok(());
         }
         self.wait_until_clients_admitted(paused_at)
             .step("admit clients")
@@ -286,17 +288,12 @@ impl UpgradeExecutor<'_> {
         cutover_database::reverse_replication(old, new, gate.databases).await
     }
 
-    /// Drops the slots that a failed attempt has created, once the upgrade is back in `reverted_phase`. Until then, the
+    /// Drops the slots that a failed attempt has created, if the upgrade is back in `reverted_phase`. Otherwise the
     /// switch may still turn out to be committed, and the consumers then need those slots.
-    async fn clean_up_once_reverted(
-        &self,
-        preparation: &Preparation,
-        reverted_phase: UpgradePhase,
-    ) -> Result<(), UpgradeError> {
-        if self.wait_for_phase(reverted_phase).await.is_ok() {
+    async fn clean_up_if_reverted(&self, preparation: &Preparation, reverted_phase: UpgradePhase) {
+        if self.current_phase() == Some(reverted_phase) {
             cutover_database::drop_new_consumer_slots(&preparation.prepared.pairs).await;
         }
-        Ok(())
     }
 
     /// Waits until the old server rejects clients, and has no client sessions left.

@@ -101,6 +101,13 @@ impl UpgradeExecutor<'_> {
         drop(tokio::time::timeout(WAIT_TIMEOUT, applied).await);
     }
 
+    /// Waits until this node has left `phase`, or the timeout has passed.
+    pub(super) async fn wait_for_end_of(&self, phase: UpgradePhase) {
+        let mut states = self.upgrades.consensus.watch();
+        let ended = states.wait_for(|state| state.upgrade.as_ref().is_none_or(|it| it.phase != phase));
+        drop(tokio::time::timeout(WAIT_TIMEOUT, ended).await);
+    }
+
     /// Lets the poolers resume, because the new cluster accepts clients.
     pub(crate) fn release_poolers(&self, upgrade: &Upgrade) {
         if let Some(poolers) = (self.upgrades.poolers)() {
