@@ -32,6 +32,7 @@ pub use config::{
     Stopped,
 };
 pub use configuration::check::rejected_settings;
+pub use configuration::conf::seed::SeedStep;
 pub use configuration::conf_text::{quote_name, sql_literal, write_conninfo};
 pub use configuration::hba::{PREVIEW_MARK, UPGRADE_ROLE};
 pub use configuration::login_block::LOGIN_BLOCK_FILE;

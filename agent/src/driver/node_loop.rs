@@ -205,11 +205,18 @@ impl<'a> NodeLoop<'a> {
             BackgroundTask::RestoreAgentLines,
             restore_agent_lines(node.clone()),
         );
+        let is_primary = matches!(round.pg.server, Server::Primary(_));
+        let mut is_streaming = false;
         if let Server::Standby(standby) = &round.pg.server {
             server.instance.promotion().prepare_first_commit();
-            if standby.receiver.as_ref().is_some_and(|it| it.streaming) {
-                spawn_background(node, BackgroundTask::EndSeeding, end_seeding(node.clone()));
-            }
+            is_streaming = standby.receiver.as_ref().is_some_and(|it| it.streaming);
+        }
+        if is_primary || is_streaming {
+            spawn_background(
+                node,
+                BackgroundTask::EndSeeding,
+                end_seeding(node.clone(), is_primary),
+            );
         }
     }
 

@@ -94,6 +94,10 @@ impl DataCopy<'_> {
         if from.outside {
             self.complete_configuration(&dir)?;
         }
+        // A seeded source's recovery is its own.
+        crate::data_directory::durable_file::remove(
+            &dir.join(crate::configuration::conf::seed::RECOVERY_SIGNAL),
+        )?;
         self.instance.data_directory().restore_node_files(&dir)?;
         self.instance.data_directory().install_data_dir(&dir)
     }

@@ -155,6 +155,7 @@ impl Lifecycle<'_> {
         let data_dir = &self.config.data_dir;
         crate::configuration::hba_repair::restore_ownership(data_dir);
         self.instance.config_files().clean_auto_conf(conf)?;
+        self.instance.config_files().remove_spent_seed()?;
         // This file turns off subscriptions and jobs in a restored directory. A standby cluster that was seeded from
         // one needs them, because it replaces its source when it is promoted.
         let isolation = data_dir.join(pg_conf_files::COPY_FILE);

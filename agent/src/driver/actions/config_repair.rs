@@ -34,15 +34,17 @@ pub(in crate::driver) async fn restore_agent_lines(node: Arc<Node>) -> Result<()
     Ok(())
 }
 
-/// Ends the recovery that `pgctl restore` has set up in the data directory of a standby, which now streams.
-pub(in crate::driver) async fn end_seeding(node: Arc<Node>) -> Result<(), TaskError> {
+/// Ends the recovery that `pgctl restore` has set up, on a primary or on a standby that streams.
+pub(in crate::driver) async fn end_seeding(node: Arc<Node>, is_primary: bool) -> Result<(), TaskError> {
     let server = server_of(&node)?;
-    if !server.instance.config_files().is_seeded().await {
+    let Some(step) = server.instance.config_files().next_seed_step(is_primary).await else {
         return Ok(());
-    }
+    };
     let Ok(mut applied_conf) = server.operation_lock.try_lock() else {
         return Ok(());
     };
-    applied_conf.conf = None;
-    Ok(server.instance.config_files().end_seeding().await?)
+    if step == agent_postgres::SeedStep::ClearCommand {
+        applied_conf.conf = None;
+    }
+    Ok(server.instance.config_files().run_seed_step(step).await?)
 }

@@ -108,7 +108,7 @@ impl BackgroundTask {
             BackgroundTask::MarkConsistent => "mark the data directory as consistent",
             BackgroundTask::ArchiveHistory => "archive the timeline history",
             BackgroundTask::ReplayConflicts => "terminate the sessions that block replay",
-            BackgroundTask::EndSeeding => "remove the restore_command that pgctl restore has written",
+            BackgroundTask::EndSeeding => "remove what pgctl restore has left in the data directory",
             BackgroundTask::RestoreAgentLines => "restore the agent's lines in the configuration files",
             BackgroundTask::ScanWal => "find the end of WAL",
             BackgroundTask::RecordControl => "record the start of the server",

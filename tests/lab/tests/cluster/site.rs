@@ -346,6 +346,17 @@ async fn bootstrap_from_backup(later_segments: u32) -> Result<()> {
     let primary = west.node(&west.wait_all_in_sync(RECOVERY_TIMEOUT).await?);
     primary.sql("INSERT INTO goods VALUES (1002)").await?;
     wait_until_all_follow(&east, "1002 502503").await?;
+    wait_until(
+        "the primary could start as a primary",
+        RECOVERY_TIMEOUT,
+        || async {
+            ensure!(!primary.data_dir()?.join("recovery.signal").exists());
+            Ok(())
+        },
+    )
+    .await?;
+    let status = west.pgctl_ok(&["status"]).await?;
+    ensure!(!status.contains("restore_command"), "{status}");
     ensure_no_rewind_or_reinit(&west).await
 }
 

@@ -25,9 +25,13 @@ impl ConfigFiles<'_> {
             }
             // Raising a value in the server's existing files to a minimum is routine.
             let is_routine = managed.is_minimum() && !from_pgctl.contains_key(managed.name);
+            // `pgctl restore` writes its own command, and the agent later clears that.
+            let is_from_restore = |value: &str| {
+                managed.name == "restore_command" && (value.is_empty() || is_seed_command(value))
+            };
             let configured = from_pgctl_or_files
                 .get(managed.name)
-                .filter(|value| !is_routine && !is_seed_command(value));
+                .filter(|value| !is_routine && !is_from_restore(value));
             for user_value in from_alter_system.get(managed.name).into_iter().chain(configured) {
                 if !same_value(&managed.value, user_value) {
                     overridden.push(OverriddenSetting {

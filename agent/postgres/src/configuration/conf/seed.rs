@@ -3,15 +3,29 @@
 //! That command reads the WAL that follows the backup, as listed in the recovery plan. A standby cluster needs it,
 //! because its own repositories lack the source's WAL. It must end once the server streams: the source's repository may
 //! be lost together with the source, and a hung command would then delay the promotion.
+//!
+//! `recovery.signal` marks the directory whose recovery is under way. It can be removed only from a stopped server or a
+//! primary, because a promotion fails if it cannot remove a signal file that the server has seen. Next to
+//! `standby.signal`, most versions ignore the file and leave it behind, and it would break a later start as a primary.
 
 use super::{FILE_MODE, INCLUDE_FILE, settings_in};
 use crate::configuration::owned_settings::RESTORE_COMMAND_RELOAD_VERSION;
 use crate::data_directory::durable_file;
-use crate::{ConfigFiles, PgError};
+use crate::{ConfigFiles, Instance, PgError};
 
+pub(crate) const RECOVERY_SIGNAL: &str = "recovery.signal";
 const PLAN_FILE: &str = "pgctl.recovery.json";
 /// Has the WAL, if the server's account cannot read the repository.
 const HANDOVER_DIR: &str = "pgctl-recovery";
+
+/// A step that ends the restore's recovery on a running server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SeedStep {
+    /// The caller must then reconfigure the server.
+    ClearCommand,
+    RemoveFiles,
+    RemoveSignal,
+}
 
 /// Returns whether `pgctl restore` has written this `restore_command`.
 pub(crate) fn is_seed_command(command: &str) -> bool {
@@ -19,9 +33,9 @@ pub(crate) fn is_seed_command(command: &str) -> bool {
 }
 
 impl ConfigFiles<'_> {
-    /// Returns the `restore_command` in a file of the data directory, if it is that of a restore.
-    fn seed_command_in(self, file: &str) -> Option<String> {
-        settings_in(&self.config.data_dir.join(file))
+    /// Returns the `restore_command` of `postgresql.conf`, if it is that of a restore.
+    fn seed_command(self) -> Option<String> {
+        settings_in(&self.config.data_dir.join("postgresql.conf"))
             .remove("restore_command")
             .filter(|command| is_seed_command(command))
     }
@@ -29,7 +43,7 @@ impl ConfigFiles<'_> {
     /// Clears the command, unless this directory's recovery is under way. The files that it needs are gone, or belong to
     /// another node, so it would stop every standby.
     pub(super) fn clear_spent_restore_command(self) -> Result<(), PgError> {
-        let Some(command) = self.seed_command_in("postgresql.conf") else {
+        let Some(command) = self.seed_command() else {
             return Ok(());
         };
         let data_dir = &self.config.data_dir;
@@ -40,7 +54,7 @@ impl ConfigFiles<'_> {
                     &dir.join(PLAN_FILE).to_string_lossy(),
                 ))
             });
-        match is_own && data_dir.join("recovery.signal").exists() {
+        match is_own && data_dir.join(RECOVERY_SIGNAL).exists() {
             true => Ok(()),
             false => self.clear_restore_command(),
         }
@@ -53,39 +67,59 @@ impl ConfigFiles<'_> {
         durable_file::replace(&main, text, FILE_MODE).map(drop)
     }
 
-    /// Returns whether [`Self::end_seeding`] has work left. Older servers keep their command until they restart.
-    pub async fn is_seeded(self) -> bool {
-        let has_plan = |instance: &crate::Instance| Ok(instance.data_dir().join(PLAN_FILE).exists());
-        self.instance.major() >= RESTORE_COMMAND_RELOAD_VERSION
-            && self.instance.run_blocking(has_plan).await.unwrap_or(false)
+    /// Removes the files of a recovery that has ended from a stopped server's data directory.
+    pub(crate) fn remove_spent_seed(self) -> Result<(), PgError> {
+        match self.seed_command() {
+            Some(_) => Ok(()),
+            None => self.remove_files(&[RECOVERY_SIGNAL, HANDOVER_DIR, PLAN_FILE]),
+        }
     }
 
-    /// Takes the next step for a seeded server that streams. The first clears the command, after which the caller must
-    /// reconfigure the server. The second removes the command's files.
-    ///
+    /// Returns what remains to be done for a primary, or for a standby that streams.
+    pub async fn next_seed_step(self, is_primary: bool) -> Option<SeedStep> {
+        let find = move |instance: &Instance| Ok(instance.config_files().find_seed_step(is_primary));
+        self.instance.run_blocking(find).await.ok().flatten()
+    }
+
+    fn find_seed_step(self, is_primary: bool) -> Option<SeedStep> {
+        let data_dir = &self.config.data_dir;
+        if is_primary && data_dir.join(RECOVERY_SIGNAL).exists() {
+            return Some(SeedStep::RemoveSignal);
+        }
+        if !data_dir.join(PLAN_FILE).exists() {
+            return None;
+        }
+        if self.seed_command().is_some() {
+            return Some(SeedStep::ClearCommand);
+        }
+        // An older server keeps its command until it restarts.
+        let can_reload = self.instance.major() >= RESTORE_COMMAND_RELOAD_VERSION;
+        let written = os_account::read_to_string(data_dir.join(INCLUDE_FILE)).ok()?;
+        (can_reload && !is_seed_command(&written)).then_some(SeedStep::RemoveFiles)
+    }
+
     /// # Errors
     /// Fails if a file cannot be written or removed.
-    pub async fn end_seeding(self) -> Result<(), PgError> {
-        let step = self.instance.run_blocking(|instance| {
+    pub async fn run_seed_step(self, step: SeedStep) -> Result<(), PgError> {
+        let run = self.instance.run_blocking(move |instance| {
             let files = instance.config_files();
-            if files.seed_command_in("postgresql.conf").is_some() {
-                files.clear_restore_command()
-            } else if files.seed_command_in(INCLUDE_FILE).is_none() {
-                files.remove_seed_files()
-            } else {
-                Ok(())
+            match step {
+                SeedStep::ClearCommand => files.clear_restore_command(),
+                SeedStep::RemoveFiles => files.remove_files(&[HANDOVER_DIR, PLAN_FILE]),
+                SeedStep::RemoveSignal => files.remove_files(&[RECOVERY_SIGNAL]),
             }
         });
-        step.await
+        run.await
     }
 
-    /// `recovery.signal` stays, because a promotion fails if it cannot remove a signal file that the server has seen.
-    fn remove_seed_files(self) -> Result<(), PgError> {
-        let handover = self.config.data_dir.join(HANDOVER_DIR);
-        if handover.exists() {
-            os_account::remove_dir_all(&handover).map_err(PgError::file("remove", &handover))?;
+    fn remove_files(self, names: &[&str]) -> Result<(), PgError> {
+        for path in names.iter().map(|name| self.config.data_dir.join(name)) {
+            if path.is_dir() {
+                os_account::remove_dir_all(&path).map_err(PgError::file("remove", &path))?;
+            } else if path.exists() {
+                durable_file::remove(&path)?;
+            }
         }
-        let plan = self.config.data_dir.join(PLAN_FILE);
-        os_account::remove_file(&plan).map_err(PgError::file("remove", &plan))
+        Ok(())
     }
 }

@@ -216,7 +216,10 @@ impl LogicalSlots<'_> {
 /// covers physical slots that were created just before the server stopped.
 fn mark_external_slots(data_dir: &Path) -> Result<(), PgError> {
     let names = state_file::slot_names(data_dir).unwrap_or_default();
-    for name in names.iter().filter(|name| is_external_name(name)) {
+    for name in names
+        .iter()
+        .filter(|name| is_external_name(name) && slots_dir(data_dir).join(name).is_dir())
+    {
         mark_as_copy(data_dir, name)?;
     }
     Ok(())
