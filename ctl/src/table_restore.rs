@@ -4,6 +4,7 @@
 //! constraints and sequences. So pgctl chooses the archive's entries itself.
 
 mod archive;
+mod compatibility;
 mod load;
 mod psql;
 mod selection;

@@ -1,10 +1,11 @@
 //! Loads tables into a database in one transaction, which commits only if the row counts match the source.
 //!
-//! The transaction is one script piped into `psql`: the table definitions, the rows, a check of the counts, and then
-//! indexes and constraints. An `Entry` is an item of a dump's table of contents (`Toc`), and a `Selection` is the set
-//! of entries that belong to the requested tables.
+//! The transaction is one script piped into `psql`: the table definitions, a check of their types, the rows, a
+//! check of the counts, and then indexes and constraints. An `Entry` is an item of a dump's table of contents (`Toc`),
+//! and a `Selection` is the set of entries that belong to the requested tables.
 
 use super::archive::Archive;
+use super::compatibility::check_definitions;
 use super::psql::{Psql, SETTINGS, objects};
 use super::selection::{Definitions, Selection};
 use super::toc::{Entry, Toc};
@@ -184,6 +185,7 @@ fn write_transaction<'a>(
     } = selection.definitions();
     writeln!(script, "BEGIN;\n{SETTINGS}{}", drop_relations(toc, replaced)).map_err(psql_write_failure)?;
     append_program_output("pg_restore", archive.script(&before_rows)?, &mut script)?;
+    writeln!(script, "{}", check_definitions(selection)).map_err(psql_write_failure)?;
     let counts = match rows {
         Rows::Archive => archive.copy_data(&selection.data(), &mut script)?,
         Rows::Server { psql, pg_dump } => {

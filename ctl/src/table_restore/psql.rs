@@ -258,7 +258,7 @@ fn parse_rows<T: DeserializeOwned>(lines: &[String]) -> Result<Vec<T>, Failure> 
     lines.iter().map(parse).collect()
 }
 
-fn hex(bytes: &[u8]) -> String {
+pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

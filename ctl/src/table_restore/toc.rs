@@ -30,6 +30,8 @@ pub struct Entry {
     pub name: Vec<u8>,
     pub section: Section,
     pub definition: String,
+    /// The definition in the encoding of the archive.
+    pub raw_definition: Vec<u8>,
     pub dependencies: Vec<u32>,
 }
 
@@ -169,7 +171,8 @@ impl<R: Read> Reader<R> {
             4 => Section::PostData,
             _ => return Err(invalid("invalid section")),
         };
-        let definition = self.text()?;
+        let raw_definition = self.string()?.unwrap_or_default();
+        let definition = String::from_utf8_lossy(&raw_definition).into_owned();
         // Skip the `DROP` and `COPY` statements.
         self.skip_strings(2)?;
         let schema = self.string()?.unwrap_or_default();
@@ -192,6 +195,7 @@ impl<R: Read> Reader<R> {
             name,
             section,
             definition,
+            raw_definition,
             dependencies,
         })
     }

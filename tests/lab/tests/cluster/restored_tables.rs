@@ -179,6 +179,30 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
     let added = sql::query_in(address, "empty", added).await?;
     ensure!(added == [[Some("1001 1001 1000".to_owned())]], "{added:?}");
 
+    // A type or function of the destination must not change the values of `prices`.
+    let compatible = "DROP SCHEMA public CASCADE; CREATE SCHEMA public; \
+        CREATE DOMAIN price AS numeric(14,4); CREATE TYPE offer AS (low price, high price); \
+        CREATE FUNCTION twice(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1 * 2'";
+    let empty = connection("empty");
+    let prices = ["--table", "prices", "--dbname", &empty];
+    for source in [&from_backup[..], &from_dump] {
+        for (old, new, object) in [
+            ("(14,4)", "(14,2)", "type public.price"),
+            ("low price, high", "high price, low", "type public.offer"),
+            ("* 2", "* 3", "function public.twice"),
+        ] {
+            sql::query_in(address, "empty", &compatible.replace(old, new)).await?;
+            let error = restore(source, &prices).err().context(object)?;
+            ensure!(format!("{error:#}").contains(object), "{error:#}");
+            let absent = sql::query_in(address, "empty", "SELECT to_regclass('prices') IS NULL").await?;
+            ensure!(absent == [[Some("t".to_owned())]], "{source:?} left the table");
+        }
+        sql::query_in(address, "empty", compatible).await?;
+        restore(source, &prices)?;
+        let low = sql::query_in(address, "empty", "SELECT (offers[1]).low FROM prices").await?;
+        ensure!(low == [[Some("1.1234".to_owned())]], "{source:?}: {low:?}");
+    }
+
     // Extraction into a dump file reports the objects that the file needs but lacks.
     let file = format!("{scratch_dir}/events.dump");
     let report = restore(&from_backup, &["--table", "events", "--dump", &file])?;

@@ -28,3 +28,8 @@ INSERT INTO notes (body) VALUES ('a'), ('b');
 INSERT INTO "Old Sales".long_notes VALUES (7, 'c', 'd');
 CREATE VIEW recent AS SELECT id FROM events;
 CREATE TABLE refunds (event int REFERENCES events);
+CREATE DOMAIN price AS numeric(12,4);
+CREATE TYPE offer AS (low price, high price);
+CREATE FUNCTION twice(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1 * 2';
+CREATE TABLE prices (id int, offers offer[], doubled int GENERATED ALWAYS AS (twice(id)) STORED);
+INSERT INTO prices VALUES (1, ARRAY[(1.1234, 2.1234)::offer]);
