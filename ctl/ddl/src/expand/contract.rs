@@ -20,7 +20,8 @@ use super::reconcile::reconcile;
 use super::replacements::is_replacement;
 use super::usage::{final_write_check, watch};
 use super::{
-    Expansion, Keep, NO_UNDO, Table, functions, helpers, key_locks, literal, swap, transaction, views,
+    Expansion, Keep, NO_UNDO, Table, functions, helpers, key_locks, literal, swap, transaction,
+    trigger_order, views,
 };
 use crate::model::quote;
 use crate::plan::Step;
@@ -64,11 +65,15 @@ pub fn contract(
         steps.extend(watch(expansion, &tables, keep, seconds, version.state));
     }
     if keep != Keep::Tables {
-        steps.push(transaction(
-            helpers::create(expansion),
-            Vec::new(),
-            vec![NO_UNDO.to_owned()],
-        ));
+        let mut sql = Vec::new();
+        // The old columns are about to be dropped, so the shadow columns must not have missed a write.
+        if keep == Keep::New {
+            let command = format!("contract --version {}", expansion.version);
+            sql.extend(trigger_order::check_triggers(expansion, &tables, &command));
+            sql.extend(tables.iter().flat_map(trigger_order::check_rows));
+        }
+        sql.extend(helpers::create(expansion));
+        steps.push(transaction(sql, Vec::new(), vec![NO_UNDO.to_owned()]));
     }
     steps.extend(builds);
     match keep {

@@ -26,7 +26,7 @@ use super::functions::{
 };
 use super::{
     Expansion, NO_UNDO, SUPPRESS_TRIGGERS, Table, basic_step, helpers, key_locks, literal, transaction,
-    trial, views,
+    trial, trigger_order, views,
 };
 use crate::model::quote;
 use crate::plan::{Class, Step};
@@ -82,6 +82,11 @@ fn register_version_step(expansion: &Expansion) -> Result<Step, serde_json::Erro
     let schema = expansion.schema();
     let version = literal(&expansion.version);
     let mut sql = vec![format!("CREATE SCHEMA {schema}")];
+    sql.extend(trigger_order::check_triggers(
+        expansion,
+        &expansion.tables,
+        "expand",
+    ));
     sql.extend(expansion.tables.iter().flat_map(try_conversions));
     // A usage marker is a sequence that stores the time of one version's last write.
     for side in ["old", "new"] {

@@ -247,6 +247,9 @@ pub struct TriggerFacts {
     pub inherited: bool,
     /// Whether the trigger fires on an update of any column.
     pub at_any_update: bool,
+    /// Whether this is a `BEFORE` row trigger on `INSERT` or `UPDATE`. Older agents do not report it.
+    #[serde(default)]
+    pub before_row_write: bool,
     /// The source text of the trigger function.
     pub source: String,
     /// `pg_trigger.tgenabled`: `O` for an ordinary trigger, `R` for REPLICA, or `A` for ALWAYS.

@@ -24,11 +24,13 @@ const BACKFILL_SETTING: &str = "pgctl.backfill";
 /// Returns the names of a version's first and last trigger. PostgreSQL fires triggers in name order, in which `!` comes
 /// before letters and digits, and `~` after them.
 pub fn trigger_names(expansion: &Expansion) -> (String, String) {
-    let version = &expansion.version;
-    (
-        quote(&format!("!pgctl_{version}")),
-        quote(&format!("~pgctl_{version}")),
-    )
+    let (first, last) = bare_trigger_names(&expansion.version);
+    (quote(&first), quote(&last))
+}
+
+/// Returns the same names without quotes.
+pub fn bare_trigger_names(version: &str) -> (String, String) {
+    (format!("!pgctl_{version}"), format!("~pgctl_{version}"))
 }
 
 /// Returns the SQL name of a trigger function. `table_index` refers to `expansion.tables`, and `position` is
@@ -161,13 +163,14 @@ pub fn last_trigger_function(expansion: &Expansion, table: &Table, table_index: 
         let if_both_written = format!(
             "back_{position} := {down};\n      IF record_image_ne(ROW(NEW.{old}), ROW(back_{position})) THEN NEW.{new} := {up}; END IF;"
         );
-        // Set the new column if an INSERT leaves it null, or if an UPDATE changes only the old one.
+        // Set the new column if an INSERT leaves it null, or if an UPDATE changes only the old one. If only the new
+        // one differs, a trigger may have restored the old column's previous value.
         lines.push(format!(
             "  IF TG_OP = 'INSERT' THEN\n    IF NEW.{new} IS NOT DISTINCT FROM NULL THEN\n      \
-             NEW.{new} := {up};\n    ELSE\n      {if_both_written}\n    END IF;\n  ELSIF {} THEN\n    IF NOT {} \
-             THEN\n      NEW.{new} := {up};\n    ELSE\n      {if_both_written}\n    END IF;\n  END IF;",
-            changed_condition(&old),
-            changed_condition(&new)
+             NEW.{new} := {up};\n    ELSE\n      {if_both_written}\n    END IF;\n  ELSIF {} THEN\n      \
+             {if_both_written}\n  ELSIF {} THEN\n    NEW.{new} := {up};\n  END IF;",
+            changed_condition(&new),
+            changed_condition(&old)
         ));
     }
     create_function_sql(

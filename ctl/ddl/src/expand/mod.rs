@@ -18,6 +18,7 @@
 //! * `helpers` provides the SQL functions that steps call.
 //! * `rename_columns` renames columns in expressions.
 //! * `functions` generates the trigger functions.
+//! * `trigger_order` checks that the table's own triggers fire between those functions.
 //! * `views` generates a version's views, with defaults and privileges.
 //! * `create_version` generates the steps that open a version.
 //! * `contract` generates the steps that leave one version.
@@ -40,6 +41,7 @@ mod replacements;
 mod swap;
 mod time_zones;
 mod trial;
+mod trigger_order;
 mod usage;
 mod validate;
 mod views;

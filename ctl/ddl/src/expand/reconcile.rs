@@ -17,7 +17,7 @@ use super::create_version::{Addition, table_index_step, validate_step};
 use super::facts::{Facts, State, TableFacts, Version};
 use super::partitions::{local_dependents, with_current_partitions};
 use super::replacements::{self, is_replacement};
-use super::{Expansion, Index, Table, key_locks};
+use super::{Expansion, Index, Table, key_locks, trigger_order};
 use crate::plan::Step;
 use columns::update_shadows;
 use reuse::{reuse_constraints, reuse_indexes};
@@ -53,6 +53,7 @@ pub fn reconcile(
         *table = with_current_partitions(table, facts);
     }
     errors.extend(referenced_index_errors(&tables, facts));
+    errors.extend(trigger_order::errors(&expansion.version, &tables, facts));
     if !errors.is_empty() {
         return Err(errors);
     }

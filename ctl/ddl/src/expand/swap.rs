@@ -23,7 +23,7 @@ use super::create_version::locks_with_partitions;
 use super::facts::{COLUMN_DIGESTS_SQL, Facts, IndexFacts, TableFacts};
 use super::replacements::is_replacement;
 use super::usage::final_write_check;
-use super::{Expansion, Table, functions, helpers, key_locks, literal, transaction};
+use super::{Expansion, Table, functions, helpers, key_locks, literal, transaction, trigger_order};
 use crate::model::quote;
 use crate::plan::Step;
 use column::{replace_column, restore_properties};
@@ -69,6 +69,7 @@ fn group_step(expansion: &Expansion, group: &[&Table], facts: &Facts, unused_for
     if group.iter().any(|table| table.has_shadows()) {
         sql.extend(unused_for_s.map(|seconds| final_write_check(expansion, "old", seconds)));
         sql.push(check_unchanged(expansion, group, facts));
+        sql.extend(check_trigger_order(expansion, group));
     }
     // A foreign key would keep the column that it references from being dropped, so all tables lose theirs first.
     for &table in group {
@@ -88,6 +89,11 @@ fn group_step(expansion: &Expansion, group: &[&Table], facts: &Facts, unused_for
     sql.extend(group.iter().flat_map(|table| rename_table_and_columns(table)));
     sql.push(expansion.set_state("contracting"));
     transaction(sql, locks_with_partitions(relations, group), Vec::new())
+}
+
+fn check_trigger_order(expansion: &Expansion, group: &[&Table]) -> Option<String> {
+    let command = format!("contract --version {}", expansion.version);
+    trigger_order::check_triggers(expansion, group.iter().copied(), &command)
 }
 
 /// Applications lock a view before its table. Dropping a foreign key also locks the referenced table.

@@ -22,7 +22,7 @@ pub(super) use shadow::{identity_of, not_null_check_name};
 use super::change::{Change, TableChange};
 use super::facts::{Facts, State, TableFacts, Version};
 use super::replacements::{self, PREFIX};
-use super::{Column, Expansion, Table};
+use super::{Column, Expansion, Table, trigger_order};
 use crate::model::Name;
 use std::collections::BTreeSet;
 
@@ -97,6 +97,7 @@ pub fn validate_change(
         errors.append(&mut validator.errors);
         notes.append(&mut validator.notes);
     }
+    errors.extend(trigger_order::errors(version, &tables, facts));
     if !errors.is_empty() {
         return Err(errors);
     }

@@ -155,7 +155,7 @@ SELECT json_build_object(
   'update_rules', ARRAY(SELECT json_build_array(r.rulename, r.ev_enabled) FROM pg_rewrite r
     WHERE r.ev_class = c.oid AND r.ev_type = '2' ORDER BY r.rulename),
   'triggers', coalesce((SELECT json_agg(json_build_object('name', t.tgname, 'source', p.prosrc, 'inherited', t.tgparentid <> 0,
-      'enabled', t.tgenabled,
+      'enabled', t.tgenabled, 'before_row_write', t.tgtype & 3 = 3 AND t.tgtype & 20 <> 0,
       -- With a BEFORE UPDATE trigger such as pgctl's, every update counts as one of all generated columns.
       'at_any_update', t.tgtype & 16 <> 0 AND (cardinality(t.tgattr::int2[]) = 0 OR EXISTS (SELECT FROM pg_attribute a
         WHERE a.attrelid = c.oid AND a.attnum = ANY (t.tgattr::int2[]) AND a.attgenerated <> ''))) ORDER BY t.tgname)

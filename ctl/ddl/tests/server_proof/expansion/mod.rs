@@ -11,6 +11,7 @@ mod properties;
 mod rollback;
 mod semantics;
 mod side_by_side;
+mod trigger_order;
 mod validation_errors;
 mod widening;
 
