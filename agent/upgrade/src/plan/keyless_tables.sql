@@ -16,30 +16,38 @@ unidentified AS (
           SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e')
 ),
 -- The type of each stored column of the tables without a usable primary key, and every type that it consists of.
-parts (relid, attname, typid) AS (
-    SELECT c.oid, attname, atttypid
+parts (relid, attname, typid, typmod, collid) AS (
+    SELECT c.oid, attname, atttypid, atttypmod, attcollation
     FROM pg_class c
     JOIN pg_attribute ON attrelid = c.oid
     WHERE relkind = 'r' AND relpersistence = 'p' AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
       AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate)
     UNION
-    SELECT relid, parts.attname, part
+    SELECT relid, parts.attname, p.*
     FROM parts
     JOIN pg_type t ON t.oid = typid,
     LATERAL (
         -- The base type of a domain
-        SELECT typbasetype WHERE typtype = 'd'
+        SELECT typbasetype, typtypmod, collid WHERE typtype = 'd'
         UNION ALL
         -- The element type of an array
-        SELECT typelem WHERE typlen = -1 AND typelem <> 0
+        SELECT typelem, typmod, collid WHERE typlen = -1 AND typelem <> 0
         UNION ALL
         -- The field types of a composite type
-        SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0 AND NOT attisdropped
-    ) p (part)
+        SELECT atttypid, atttypmod, attcollation
+        FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0 AND NOT attisdropped
+        UNION ALL
+        -- The subtype of a range
+        SELECT rngsubtype, -1, rngcollation FROM pg_range WHERE typtype = 'r' AND rngtypid = t.oid
+        UNION ALL
+        -- The range type of a multirange. Version 13 lacks the column.
+        SELECT rngtypid, -1, collid FROM pg_range r
+        WHERE typtype = 'm' AND to_jsonb(r) ->> 'rngmultitypid' = t.oid::text
+    ) p
 ),
 -- The base types among them that have no default B-tree or hash operator class, even through an implicit binary cast.
 incomparable AS (
-    SELECT parts.*
+    SELECT DISTINCT relid, attname, typid
     FROM parts
     JOIN pg_type t ON t.oid = typid
     WHERE typtype = 'b' AND NOT (typlen = -1 AND typelem <> 0)

@@ -1,6 +1,6 @@
 -- Returns an ALTER TABLE statement for each table that needs a replica identity and can have one. It prefers the
--- primary key, then the narrowest unique index, then the whole row. The caller defines "unidentified" and
--- "incomparable", and replaces $TO by the new major version.
+-- primary key, then the narrowest unique index, then the whole row. The caller defines "unidentified",
+-- "incomparable" and "look_alike", and replaces $TO by the new major version.
 SELECT format('ALTER TABLE %I.%I REPLICA IDENTITY %s', nspname, relname, identity)
 FROM unidentified t
 JOIN pg_namespace n ON n.oid = t.relnamespace
@@ -15,7 +15,7 @@ CROSS JOIN coalesce(
      ORDER BY NOT indisprimary, indnkeyatts, indexrelid
      LIMIT 1),
     (SELECT 'FULL'
-     WHERE t.oid NOT IN (SELECT relid FROM incomparable)
+     WHERE t.oid NOT IN (SELECT relid FROM incomparable) AND t.oid NOT IN (SELECT DISTINCT relid FROM look_alike)
        AND NOT EXISTS (
            SELECT FROM pg_attribute WHERE attrelid = t.oid AND attgenerated <> '' AND NOT attisdropped AND $TO >= 18))
 ) AS identity

@@ -85,15 +85,18 @@ pub(super) async fn unfreeze(session: &Session) -> Result<(), UpgradeError> {
     Ok(session.execute("allow schema changes", &sql, SQL_TIMEOUT).await?)
 }
 
-/// Fails if publishing a table would make its updates fail. Tables and databases can be newer than the plan.
+/// Fails if publishing a table would make its updates fail or reach the wrong row. Tables and databases can be newer
+/// than the plan.
 pub(crate) async fn require_replica_identities(
     session: &Session,
     new_major: u32,
 ) -> Result<(), UpgradeError> {
-    let checks = CHECKS.iter();
-    for check in
-        checks.filter(|check| [plan::REPLICA_IDENTITY, plan::GENERATED_IDENTITY].contains(&check.entry))
-    {
+    let required = [
+        plan::REPLICA_IDENTITY,
+        plan::GENERATED_IDENTITY,
+        plan::COMPARABLE_ROWS,
+    ];
+    for check in CHECKS.iter().filter(|check| required.contains(&check.entry)) {
         let sql = format!(
             "SELECT format('%s in database %I', found, current_database()) FROM ({}) checked (found) LIMIT 1",
             check.query(new_major)

@@ -11,7 +11,8 @@ entries! {
     CLOSED_DATABASES = "closed-databases", [Command], "every database can be copied",
         "The cutover will name these as differences.";
     COMPARABLE_ROWS = "comparable-rows", [Manual], "rows of tables without a key can be compared",
-        "Updates and deletes of these tables cannot be replicated. Add a primary key, or use --pg-upgrade.";
+        "Replicated updates and deletes of these tables would fail, or could change the wrong row. Add a primary key, \
+         or use --pg-upgrade.";
     DATA_DIRECTORY = "data-directory", [Manual], "the new data directory is unused",
         "Move these files away, on every node. An aborted upgrade would delete them.";
     DATA_VOLUME = "data-volume", [Manual], "the new data directory is on the volume of the old one",
@@ -86,8 +87,9 @@ entries! {
         "PostgreSQL 19 does not support these. Replace or remove them first.";
     REPLICA_IDENTITY = "replica-identity", [Command, Manual], "updates and deletes can be replicated",
         "Add a primary key, or run ALTER TABLE ... REPLICA IDENTITY USING INDEX with a unique index on NOT NULL \
-         columns. A small table can use REPLICA IDENTITY FULL, unless a column is generated or, like json, has no \
-         equality operator. A deferrable key does not count.";
+         columns. A small table can use REPLICA IDENTITY FULL, unless a column is generated, has no equality \
+         operator (json), or can hold equal values that differ (citext, float, interval, jsonb, numeric without a \
+         scale). A deferrable key does not count.";
     // A new grant would replace the options of an existing membership, so that one only gets `ADMIN`.
     ROLE_ADMINISTRATORS = "role-administrators", [Command], "no role relies on CREATEROLE to manage existing roles",
         "From PostgreSQL 16 on, it manages only roles on which it has ADMIN, and can revoke only the memberships that \

@@ -312,7 +312,7 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
     // Each table in the schema `bad` cannot be replicated, for the reason that its name gives. The plan must block the
     // upgrade and name them all.
     let tables = "ALTER TABLE lab_writes REPLICA IDENTITY FULL; CREATE TABLE a (id int PRIMARY KEY);
-        CREATE TABLE fine (name varchar(9), tags text[], at tstzrange, body jsonb); ALTER TABLE fine REPLICA IDENTITY FULL;
+        CREATE TABLE fine (name varchar(9), tags text[], at tstzrange, price numeric(9, 2)); ALTER TABLE fine REPLICA IDENTITY FULL;
         CREATE SCHEMA bad; SET LOCAL search_path = bad;
         CREATE TABLE no_index (id int PRIMARY KEY, k int NOT NULL); CREATE UNIQUE INDEX i ON no_index (k);
         ALTER TABLE no_index REPLICA IDENTITY USING INDEX i; DROP INDEX i;

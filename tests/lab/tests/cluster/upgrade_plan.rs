@@ -135,3 +135,51 @@ async fn an_open_schema_version_blocks_the_upgrade_until_it_is_contracted() -> R
     switch_clusters(&fixture, "cutover", "switched").await?;
     wait_for_value(server, "SELECT n FROM v2.t", "7").await
 }
+
+/// Each table in `bad` can hold two rows that are equal but not identical. No table in `good` can.
+const LOOK_ALIKE_TABLES: &str = "CREATE SCHEMA bad; CREATE SCHEMA good; CREATE EXTENSION citext;
+    CREATE DOMAIN amount AS numeric; CREATE DOMAIN price AS numeric(9, 2); CREATE TYPE mood AS ENUM ('fine');
+    CREATE TYPE reading AS (sensor int, value float8); CREATE TYPE item AS (name varchar, cost price);
+    CREATE TABLE bad.mails (a citext); CREATE TABLE bad.periods (a interval); CREATE TABLE bad.padded (a bpchar);
+    CREATE TABLE bad.documents (a jsonb); CREATE TABLE bad.amounts (a amount[]); CREATE TABLE bad.readings (a reading);
+    CREATE TABLE bad.ranges (a numrange); CREATE TABLE bad.nullable_key (id int UNIQUE, a numeric);
+    CREATE TABLE bad.finer_key (a citext NOT NULL); CREATE UNIQUE INDEX ON bad.finer_key ((a::text));
+    CREATE TABLE good.scalars (a int, b text, c char(3), d numeric(9, 2), e mood, f cidr, g uuid, h timestamptz);
+    CREATE TABLE good.containers (a price[], b item, c tstzrange, d numeric(9, 2)[]);
+    CREATE TABLE good.unique_key (a citext NOT NULL UNIQUE, b jsonb);
+    CREATE TABLE good.primary_key (a numeric PRIMARY KEY, b float8)";
+
+const SET_FULL: &str = "DO $$ DECLARE t regclass; BEGIN
+    FOR t IN SELECT oid FROM pg_class WHERE relkind = 'r' AND relnamespace::regnamespace::text IN ('bad', 'good') LOOP
+      EXECUTE format('ALTER TABLE %s REPLICA IDENTITY FULL', t);
+    END LOOP; END $$";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_identity_is_neither_suggested_nor_accepted_for_look_alike_rows() -> Result<()> {
+    let (old, new) = &two_versions()?;
+    let lab = Lab::with_hosts()?;
+    let one_node = |cluster| upgradable_cluster(cluster, old).data_nodes(1).witnesses(0);
+    let fixture = Fixture::start(&lab, "alike", one_node).await?;
+    let (cluster, server) = (&fixture.cluster, fixture.cluster.pg_addresses()[0]);
+    let to = format!("--to={}", binaries::major_version(new));
+    let bin_dir = format!("--bin-dir={}", new.display());
+    let plan = ["upgrade", "plan", "--no-rehearse", &to, &bin_dir];
+
+    sql::query(server, LOOK_ALIKE_TABLES).await?;
+    let advice = run_pgctl(cluster, &plan).await?.stdout;
+    ensure!(!advice.contains("ALTER TABLE bad."), "{advice}");
+    for table in ["scalars", "containers"] {
+        let statement = format!("ALTER TABLE good.{table} REPLICA IDENTITY FULL");
+        ensure!(advice.contains(&statement), "{advice}");
+    }
+
+    sql::query(server, SET_FULL).await?;
+    let blocked = run_pgctl(cluster, &plan).await?;
+    ensure!(
+        blocked.code == 1
+            && blocked.stdout.matches("postgres: bad.").count() == 9
+            && !blocked.stdout.contains("postgres: good."),
+        "{blocked:?}"
+    );
+    Ok(())
+}
