@@ -115,13 +115,15 @@ async fn slow_disk_is_measured_and_causes_no_failover() -> Result<()> {
     let epoch_before = epoch(&fixture.cluster).await?;
     let node = fixture.cluster.node("n1");
     let slow = SlowDisk::start(node, &disk)?;
+    // n1 would first wait for its audit log, and so would write each entry just after the disk has thawed.
+    let other = fixture.cluster.node("n2").peer_address().to_string();
     wait_until(
         "the agent has measured the slow fsync",
         RECOVERY_TIMEOUT,
         || async {
             // Each command appends an entry to the Raft log.
             for command in ["pause", "resume"] {
-                fixture.cluster.pgctl_ok(&[command]).await?;
+                fixture.cluster.pgctl_ok(&["--endpoint", &other, command]).await?;
             }
             let page = node.http("/metrics").await?.body;
             let line = page
