@@ -66,6 +66,11 @@ test-ansible: deps ## Lint the Ansible role, and test it under load on systemd m
 	@# With CI set, the tests fail if they cannot boot machines.
 	CI=1 cargo test --workspace --locked --test systemd -- --ignored --test-threads=1 --nocapture scenario::ansible_
 
+.PHONY: test-install
+test-install: deps ## Install HEAD with the manual's `cargo install --git`, and fail over on systemd machines (needs root)
+	@scripts/cargo-install
+	CI=1 cargo test --workspace --locked --test systemd -- --ignored --nocapture scenario::cargo_install
+
 .PHONY: brutal
 brutal: deps ## Kill processes during archiving, backup, expiration and restore; ROUNDS=50 FAILOVERS=20 SEED=1
 	@servers=$$(scripts/test-servers) && cargo build --workspace --locked $(PROGRAMS) && \

@@ -76,6 +76,7 @@ def suite_steps(source):
 def deployment_steps(source):
     inputs = source.digest(source.installed("tests/lab/tests/systemd/"))
     yield Step("ansible", PARTS, inputs, RELEASE_BUILD, "make test-ansible", r"test result: ok\. [1-9]\d* passed")
+    yield Step("install", PARTS, inputs, "scripts/cargo-install", "make test-install", r"test result: ok\. 1 passed")
     inputs = source.digest(source.product() | source.harness() | source.below("tests/containers/"))
     for name in ("image", "helm"):
         yield Step(name, PARTS, inputs, RELEASE_BUILD, f"make test-{name}", r"(?m)^All checks passed$")

@@ -34,6 +34,8 @@ scenarios!(
     #[ignore = "run by make test-ansible"]
     ansible_updates,
     backups,
+    #[ignore = "run by make test-install"]
+    cargo_install,
     databases,
     departure,
     operations,
