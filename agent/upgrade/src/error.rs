@@ -105,6 +105,8 @@ pub(super) enum UpgradeError {
     NotInProgress,
     #[error("the initial copy is not complete")]
     CopyIncomplete,
+    #[error("could not record the result of the comparison: {0}")]
+    ComparisonNotRecorded(#[source] ProposeError),
     #[error("the upgrade was aborted")]
     Aborted,
     #[error("the upgrade has ended")]
@@ -245,6 +247,7 @@ impl UpgradeError {
             | ServerAddressUnknown { .. } | WrongCluster { .. } | SubscriberChangingPrimary | StateNotApplied(_)
             | NotInProgress | Aborted | Ended | Gap(_) | OldClusterLostCommits | SlotMissingOrAhead { .. }
             | NewAgentNotStarted | NoServer | NotInNewCluster | ConversionInterrupted | NewDataMissing
+            | ComparisonNotRecorded(_)
             // These conditions can end without an operator.
             | CopyIncomplete | StatementStalled { .. } | MarkerTimeout { .. }
             | SlotActive { .. } | SlotSyncTimeout(_) | RolloutInProgress { .. } | StandbysNotInSync

@@ -8,8 +8,8 @@
 
 use crate::fixtures::*;
 use agent_core::cluster::{
-    ClientAdmission, ClusterState, Command, OtherCluster, SyncMode, UPGRADE_LEVEL, Upgrade, UpgradeCommand,
-    UpgradePhase, UpgradeRequest,
+    ClientAdmission, ClusterState, Command, DIFFERING_ROWS_LEVEL, OtherCluster, Rejected, RowFinding,
+    SyncMode, UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradePhase, UpgradeRequest, UpgradeUpdate,
 };
 use agent_core::time::WallTime;
 use proptest::prelude::*;
@@ -359,4 +359,156 @@ fn an_abort_survives_the_steps_that_were_already_running() {
     state
         .apply(&reach_phase_command(&state, UpgradePhase::Aborting))
         .expect("accepted");
+}
+
+#[test]
+fn a_note_for_another_upgrade_records_no_event_from_level_6_on() {
+    for (level, added_events) in [(5, 1), (6, 0)] {
+        let mut state = upgrade_started();
+        state.level = level;
+        let events = state.events.len();
+        let note = upgrade(UpgradeCommand::Note {
+            id: request("other"),
+            text: String::new(),
+            request_dropped: false,
+            pause_ms: Some(1),
+        });
+        assert_eq!(rejection(&mut state, &note), "no-upgrade");
+        assert_eq!(state.events.len(), events + added_events, "level {level}");
+    }
+}
+
+/// Applies a command that must be rejected, and returns the ID of the conflict.
+fn rejection(state: &mut ClusterState, command: &Command) -> String {
+    match state.apply(command) {
+        Err(Rejected::Conflict { id, .. }) => id,
+        other => panic!("expected a conflict, found {other:?}"),
+    }
+}
+
+fn enter(state: &mut ClusterState, phases: &[UpgradePhase]) {
+    for phase in phases {
+        let command = reach_phase_command(state, *phase);
+        state.apply(&command).expect("enter the phase");
+    }
+}
+
+fn submit(state: &mut ClusterState, action: UpgradeRequest) {
+    let command = upgrade(UpgradeCommand::Request { action });
+    state.apply(&command).expect("accept the request");
+}
+
+fn following() -> ClusterState {
+    let mut state = upgrade_started();
+    state.level = DIFFERING_ROWS_LEVEL;
+    enter(&mut state, &[UpgradePhase::Copying, UpgradePhase::Following]);
+    state
+}
+
+fn update_command(update: UpgradeUpdate) -> Command {
+    let id = request("u");
+    upgrade(UpgradeCommand::Update { id, update })
+}
+
+fn rows_command(state: &ClusterState, database: &str, finding: RowFinding) -> Command {
+    update_command(UpgradeUpdate::Rows {
+        sequence: state.clients.sequence,
+        database: database.to_owned(),
+        finding,
+    })
+}
+
+fn record_rows(state: &mut ClusterState, database: &str, finding: RowFinding) {
+    let command = rows_command(state, database, finding);
+    state.apply(&command).expect("record the finding");
+}
+
+fn compared(differing: &[&str], equal: &[&str]) -> RowFinding {
+    RowFinding::Compared {
+        differing: differing.iter().map(|table| (*table).to_owned()).collect(),
+        equal: equal.iter().map(|table| (*table).to_owned()).collect(),
+    }
+}
+
+fn assert_rows_block(state: &mut ClusterState, phase: UpgradePhase) {
+    let command = reach_phase_command(state, phase);
+    assert_eq!(rejection(state, &command), "sides-differ");
+}
+
+#[test]
+fn differing_rows_block_the_cutover_until_each_table_is_found_equal() {
+    let mut state = following();
+    record_rows(&mut state, "shop", compared(&["public.a", "public.b"], &[]));
+    // The record survives a snapshot and a change of primary.
+    let snapshot = serde_json::to_string(&state).expect("serialize the state");
+    let mut state: ClusterState = serde_json::from_str(&snapshot).expect("read the state");
+    state.epoch = state.epoch.next();
+    submit(&mut state, UpgradeRequest::Cutover);
+    assert_rows_block(&mut state, UpgradePhase::CuttingOver);
+    record_rows(&mut state, "shop", compared(&[], &["public.a"]));
+    record_rows(&mut state, "other", compared(&[], &["public.b"]));
+    assert_rows_block(&mut state, UpgradePhase::CuttingOver);
+    record_rows(&mut state, "shop", compared(&[], &["public.b"]));
+    enter(&mut state, &[UpgradePhase::CuttingOver]);
+    // A difference that is found during the cutover lets it only be reverted.
+    record_rows(&mut state, "shop", compared(&["public.a"], &[]));
+    assert_rows_block(&mut state, UpgradePhase::Switched);
+    enter(&mut state, &[UpgradePhase::Following]);
+}
+
+#[test]
+fn differing_rows_can_be_accepted_and_outlast_a_rollback_without_blocking_it() {
+    use UpgradePhase::{CuttingOver, Following, RollingBack, Switched};
+    let mut state = following();
+    record_rows(&mut state, "shop", compared(&["public.a"], &[]));
+    let accept = UpgradeUpdate::Accept(["differing-rows:shop:public.a".to_owned()].into());
+    state.apply(&update_command(accept)).expect("accepted");
+    submit(&mut state, UpgradeRequest::Cutover);
+    enter(&mut state, &[CuttingOver, Switched]);
+    // Each request replaces the accepted names.
+    let accept_none = UpgradeUpdate::Accept(Default::default());
+    state.apply(&update_command(accept_none)).expect("accepted");
+    for outcome in [Switched, Following] {
+        submit(&mut state, UpgradeRequest::Rollback);
+        enter(&mut state, &[RollingBack, outcome]);
+    }
+    submit(&mut state, UpgradeRequest::Cutover);
+    assert_rows_block(&mut state, CuttingOver);
+}
+
+#[test]
+fn differing_rows_are_forgotten_only_for_the_database_that_is_copied_again() {
+    let mut state = following();
+    for database in ["kept", "shop"] {
+        record_rows(&mut state, database, compared(&["public.a"], &[]));
+    }
+    let delayed = rows_command(&state, "shop", compared(&["public.a"], &[]));
+    enter(&mut state, &[UpgradePhase::Copying]);
+    record_rows(&mut state, "shop", RowFinding::CopyRestarted);
+    enter(&mut state, &[UpgradePhase::Following]);
+    assert_eq!(rejection(&mut state, &delayed), "upgrade-moved-on");
+    assert_eq!(
+        upgrade_of(&state).row_differences(),
+        ["differing-rows:kept:public.a"]
+    );
+}
+
+#[test]
+fn differing_rows_beyond_the_limit_of_names_still_block_the_cutover() {
+    let mut state = following();
+    let tables: Vec<String> = (0..1001).map(|number| format!("public.t{number}")).collect();
+    let tables: Vec<&str> = tables.iter().map(String::as_str).collect();
+    record_rows(&mut state, "shop", compared(&tables, &[]));
+    record_rows(&mut state, "shop", compared(&[], &tables));
+    assert_eq!(upgrade_of(&state).row_differences(), ["differing-rows:shop:more"]);
+    submit(&mut state, UpgradeRequest::Cutover);
+    assert_rows_block(&mut state, UpgradePhase::CuttingOver);
+}
+
+#[test]
+fn differing_rows_are_not_recorded_for_older_agents() {
+    let mut state = following();
+    state.level = DIFFERING_ROWS_LEVEL - 1;
+    let command = rows_command(&state, "shop", compared(&["public.a"], &[]));
+    assert_eq!(rejection(&mut state, &command), "not-understood-by-all");
 }

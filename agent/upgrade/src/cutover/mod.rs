@@ -37,7 +37,7 @@ use agent_core::cluster::{MemberKind, Upgrade, UpgradePhase};
 use agent_ports::trace::Traced;
 use cutover_database::PreparedCutover;
 use pause::ClientPause;
-use reconcile::{Direction, GateSnapshot, UpgradeGate};
+use reconcile::{Difference, Direction, GateSnapshot, UpgradeGate};
 use std::time::{Duration, Instant};
 use tonic::transport::Channel;
 use units::HumanDuration;
@@ -173,6 +173,10 @@ impl UpgradeExecutor<'_> {
         self.confirm_inheritance(&new.agent).await?;
         let mut differences = forwarding.blockers;
         differences.extend(self.side_by_side_differences(old, new).await?);
+        for name in self.upgrade.row_differences() {
+            let detail = "was found by `pgctl upgrade compare`; correct the rows and compare again";
+            differences.push(Difference::new(name, detail));
+        }
         let mut snapshot = gate.pass(differences).await?;
         snapshot.remarks.extend(forwarding.remark);
         let new_agent = connect(self.upgrades, &new.agent).await?;

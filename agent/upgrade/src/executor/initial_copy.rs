@@ -22,7 +22,7 @@ use crate::query::query_without_timeout;
 use crate::replication::health::Flow;
 use crate::replication::schema::SchemaCopy;
 use crate::replication::{self, CopyProgress, ReplicationLink, ReplicationStatus, SubscriptionStart};
-use agent_core::cluster::{ProcedureKind, UpgradePhase, WorkUnit};
+use agent_core::cluster::{ProcedureKind, RowFinding, UpgradePhase, UpgradeUpdate, WorkUnit};
 use agent_postgres::upgrade_role_sql;
 use pg_client::catalog::Database;
 
@@ -109,14 +109,30 @@ impl UpgradeExecutor<'_> {
                 to: new,
                 database,
             };
-            link.subscribe(SubscriptionStart::CopyRows).await?;
+            self.copy_rows(&link).await?;
             if let Some(gap) = link.maintain().await? {
                 tracing::warn!("copying the database again: {gap}");
                 link.unsubscribe().await?;
-                link.subscribe(SubscriptionStart::CopyRows).await?;
+                self.copy_rows(&link).await?;
             }
         }
         Ok(())
+    }
+
+    /// Subscribes, if necessary. A new subscription copies all rows, which voids the database's recorded differences.
+    async fn copy_rows(&self, link: &ReplicationLink<'_>) -> Result<(), UpgradeError> {
+        let database = &link.database.name;
+        if self.upgrade.differing_rows.contains_key(database)
+            && !replication::is_subscribed(&link.to.open(database).await?).await?
+        {
+            let update = UpgradeUpdate::Rows {
+                sequence: self.state.clients.sequence,
+                database: database.clone(),
+                finding: RowFinding::CopyRestarted,
+            };
+            self.update(update).await?;
+        }
+        link.subscribe(SubscriptionStart::CopyRows).await
     }
 
     /// Reports the progress of the initial copy, or completes it once every table is copied.

@@ -6,6 +6,9 @@
 //!
 //! * A short lock gives both servers equivalent snapshots, and a scan of those is conclusive.
 //! * If the lock is not available, the scans are repeated until each bucket has been seen equal at least once.
+//!   A bucket that remains is reported, but proves no difference.
+//!
+//! A proven difference is recorded in the upgrade's replicated state, where it blocks the cutover.
 
 use crate::Upgrades;
 use crate::error::UpgradeError;
@@ -13,7 +16,9 @@ use crate::primary::Primary;
 use crate::query::query_without_timeout;
 use crate::replication::marker::{MarkerKind, wait_for_marker};
 use crate::replication::schema;
-use agent_core::cluster::UpgradePhase;
+use agent_core::cluster::{
+    ClusterState, DIFFERING_ROWS_LEVEL, RowFinding, Upgrade, UpgradePhase, UpgradeUpdate,
+};
 use agent_postgres::Session;
 use pg_client::catalog::Database;
 use pg_client::{Row, RowError};
@@ -38,10 +43,31 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 /// The result of comparing one table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct TableComparison {
+    table: String,
     /// The number of rows on the cluster that serves clients.
     rows: u64,
     /// How many of the 256 buckets were never seen equal.
     differing: usize,
+    /// Whether the last scan used matching snapshots, so that concurrent writes cannot explain a difference.
+    has_matching_snapshots: bool,
+}
+
+impl TableComparison {
+    fn into_reply(self) -> ComparedTable {
+        ComparedTable {
+            table: self.table,
+            rows: self.rows,
+            differing: u32::try_from(self.differing).unwrap_or(u32::MAX),
+        }
+    }
+
+    fn is_equal(&self) -> bool {
+        self.differing == 0
+    }
+
+    fn proves_difference(&self) -> bool {
+        !self.is_equal() && self.has_matching_snapshots
+    }
 }
 
 /// The checksum of the rows in one bucket.
@@ -129,7 +155,9 @@ async fn try_compare_next(
             ""
         };
         let tables = tables_after(from, database, after, if batch { MAX_BATCH_TABLES } else { 1 }).await?;
-        let mut compared = compare_batch(from, to, database, tables).await?.into_iter();
+        let results = compare_batch(from, to, database, tables).await?;
+        record(upgrades, &state, upgrade, &database.name, &results).await?;
+        let mut compared = results.into_iter().map(TableComparison::into_reply);
         // The reply has the first table in its own fields, and the others in `more`.
         if let Some(first) = compared.next() {
             return Ok(Some(CompareReply {
@@ -144,13 +172,44 @@ async fn try_compare_next(
     Ok(None)
 }
 
+/// Records `results` for the cutover, unless they cannot change the record. `state` is from before the comparison.
+async fn record(
+    upgrades: &Upgrades,
+    state: &ClusterState,
+    upgrade: &Upgrade,
+    database: &str,
+    results: &[TableComparison],
+) -> Result<(), UpgradeError> {
+    let may_change_record = results.iter().any(TableComparison::proves_difference)
+        || (!results.is_empty() && upgrade.differing_rows.contains_key(database));
+    if state.level < DIFFERING_ROWS_LEVEL || !may_change_record {
+        return Ok(());
+    }
+    let update = UpgradeUpdate::Rows {
+        sequence: state.clients.sequence,
+        database: database.to_owned(),
+        finding: finding_of(results),
+    };
+    let recorded = upgrades.update(&upgrade.id, update).await;
+    recorded.map_err(UpgradeError::ComparisonNotRecorded)
+}
+
+fn finding_of(results: &[TableComparison]) -> RowFinding {
+    let differing = results.iter().filter(|it| it.proves_difference());
+    let equal = results.iter().filter(|it| it.is_equal());
+    RowFinding::Compared {
+        differing: differing.map(|it| it.table.clone()).collect(),
+        equal: equal.map(|it| it.table.clone()).collect(),
+    }
+}
+
 /// Compares the first of `tables`, and further ones while there is time.
 async fn compare_batch(
     publisher: &Primary,
     subscriber: &Primary,
     database: &Database,
     tables: Vec<String>,
-) -> Result<Vec<ComparedTable>, UpgradeError> {
+) -> Result<Vec<TableComparison>, UpgradeError> {
     let mut results = Vec::new();
     if tables.is_empty() {
         return Ok(results);
@@ -170,12 +229,7 @@ async fn compare_batch(
     comparer.catch_up(CATCH_UP_TIMEOUT).await?;
     let begun = Instant::now();
     for name in tables {
-        let compared = comparer.compare_table(&name).await?;
-        results.push(ComparedTable {
-            table: name,
-            rows: compared.rows,
-            differing: u32::try_from(compared.differing).unwrap_or(u32::MAX),
-        });
+        results.push(comparer.compare_table(&name).await?);
         if begun.elapsed() > BATCH_TIME {
             break;
         }
@@ -223,6 +277,7 @@ impl Comparer<'_> {
         let mut scan = self.scan(&sql).await?;
         let mut never_equal = scan.differing_buckets();
         let mut idle_rounds = 1;
+        let mut has_matching_snapshots = false;
         while !never_equal.is_empty() && idle_rounds < MAX_IDLE_ROUNDS {
             tokio::time::sleep(ROUND_INTERVAL).await;
             self.catch_up(CATCH_UP_TIMEOUT).await?;
@@ -231,6 +286,7 @@ impl Comparer<'_> {
                 scan = self.scan(&sql).await?;
                 self.execute_on_both("ROLLBACK").await?;
                 never_equal = scan.differing_buckets();
+                has_matching_snapshots = true;
                 break;
             }
             // The failed attempt may have left transactions open.
@@ -245,8 +301,10 @@ impl Comparer<'_> {
             };
         }
         Ok(TableComparison {
+            table: table.to_owned(),
             rows: scan.publisher.values().map(|checksum| checksum.rows).sum(),
             differing: never_equal.len(),
+            has_matching_snapshots,
         })
     }
 
@@ -349,5 +407,26 @@ mod tests {
             subscriber: [bucket("00", 1), bucket("01", 2), bucket("03", 1)].into(),
         };
         assert_eq!(Vec::from_iter(scan.differing_buckets()), ["01", "02", "03"]);
+    }
+
+    #[test]
+    fn an_inconclusive_comparison_is_recorded_neither_as_differing_nor_as_equal() {
+        let result = |table: &str, differing, has_matching_snapshots| TableComparison {
+            table: table.to_owned(),
+            rows: 1,
+            differing,
+            has_matching_snapshots,
+        };
+        let results = [
+            result("equal", 0, false),
+            result("equal_under_lock", 0, true),
+            result("busy", 1, false),
+            result("wrong", 1, true),
+        ];
+        let expected = RowFinding::Compared {
+            differing: ["wrong".to_owned()].into(),
+            equal: ["equal".to_owned(), "equal_under_lock".to_owned()].into(),
+        };
+        assert_eq!(finding_of(&results), expected);
     }
 }

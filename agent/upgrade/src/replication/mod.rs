@@ -136,7 +136,7 @@ async fn subscription_column<T: FromText>(
     query_optional::<T>(session, "check the subscription", &subscription_query(expression)).await
 }
 
-async fn is_subscribed(session: &Session) -> Result<bool, UpgradeError> {
+pub(super) async fn is_subscribed(session: &Session) -> Result<bool, UpgradeError> {
     has_rows(session, "check the subscription", &subscription_query("1")).await
 }
 

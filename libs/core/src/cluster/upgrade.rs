@@ -16,13 +16,13 @@
 mod transitions;
 
 use super::outcome::conflict;
-use super::{ClientAdmission, TransferMode, UpgradeHealth, UpgradeOptions, UpgradeUpdate};
+use super::{ClientAdmission, DifferingTables, TransferMode, UpgradeHealth, UpgradeOptions, UpgradeUpdate};
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
 use crate::wire_names::wire_names;
 use redact::Secret;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The feature level from which every agent supports upgrades and client admission.
 pub const UPGRADE_LEVEL: u64 = 2;
@@ -159,6 +159,9 @@ pub struct Upgrade {
     /// The number of [`UpgradeUpdate`]s applied so far.
     #[serde(default, skip_serializing_if = "super::state::is_zero")]
     pub updates: u64,
+    /// For each database, the tables in which a comparison has found differing rows. It is set from feature level 6 on.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub differing_rows: BTreeMap<String, DifferingTables>,
 }
 
 impl std::fmt::Debug for Upgrade {

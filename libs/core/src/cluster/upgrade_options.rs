@@ -2,7 +2,7 @@
 //! version that every agent supports).
 
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState, Inheritance, Upgrade, UpgradePhase};
+use super::{Applied, ClusterState, Inheritance, RowFinding, Upgrade, UpgradePhase};
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
@@ -63,6 +63,13 @@ pub enum UpgradeUpdate {
     /// Before a rollback, copies back the changes that were made on the new cluster. The values are that cluster's
     /// state as it was inherited, and as it is now.
     Adopt(Box<Inheritance>, Box<Inheritance>),
+    /// Records which tables of `database` differ. `sequence` is the value of `ClusterState::clients.sequence` before
+    /// the finding was made, so that a finding from an earlier phase is rejected. Requires feature level 6.
+    Rows {
+        sequence: u64,
+        database: String,
+        finding: RowFinding,
+    },
 }
 
 impl Upgrade {
@@ -137,6 +144,14 @@ impl ClusterState {
             }
             UpgradeUpdate::Adopt(before, after) => {
                 self.merge(before, after, at)?;
+            }
+            UpgradeUpdate::Rows {
+                sequence,
+                database,
+                finding,
+            } => {
+                self.check_row_finding(*sequence)?;
+                self.upgrade_mut(id)?.record_rows(database, finding);
             }
         }
         self.upgrade_mut(id)?.updates += 1;

@@ -259,7 +259,14 @@ async fn migrates_database_settings_and_compares_all_columns() -> Result<()> {
     cluster.pgctl_ok(&["upgrade", "compare"]).await?;
     // A difference in one column of one row must fail the comparison (`sides-differ`).
     on_port(5433, "UPDATE goods SET amount = 1 WHERE id = 1")?;
-    expect_error_id(cluster, &["upgrade", "compare"], "sides-differ", &[]).await
+    expect_error_id(cluster, &["upgrade", "compare"], "sides-differ", &[]).await?;
+    // The difference blocks the cutover until a comparison finds the table equal.
+    let cutover = ["upgrade", "cutover", "--yes"];
+    let difference = "differing-rows:postgres:public.goods";
+    expect_error_id(cluster, &cutover, "not-carried-out", &[difference]).await?;
+    on_port(5433, "UPDATE goods SET amount = NULL WHERE id = 1")?;
+    cluster.pgctl_ok(&["upgrade", "compare"]).await?;
+    cluster.pgctl_ok(&cutover).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

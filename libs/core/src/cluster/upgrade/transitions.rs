@@ -14,10 +14,14 @@ use crate::cluster::{
 };
 use crate::ids::{Epoch, RequestId};
 use crate::time::WallTime;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum length of a stored message, in characters.
 const TEXT_MAX: usize = 2_000;
+
+/// The feature level from which a rejected note records no event. Older agents do record it, and every node must reach
+/// the same state.
+const CHECKED_NOTE_LEVEL: u64 = 6;
 
 impl ClusterState {
     /// Applies `command`, which was issued at time `at`. `request` is the ID of the client's request, if there is one.
@@ -69,6 +73,7 @@ impl ClusterState {
                     health: None,
                     forwards_ports: false,
                     updates: 0,
+                    differing_rows: BTreeMap::new(),
                 });
                 Ok(Applied::Done)
             }
@@ -96,6 +101,9 @@ impl ClusterState {
                 request_dropped,
                 pause_ms,
             } => {
+                if self.level >= CHECKED_NOTE_LEVEL {
+                    self.upgrade_mut(id)?;
+                }
                 if let Some(downtime_ms) = pause_ms {
                     self.record_downtime(*downtime_ms, text, at);
                 }
@@ -213,6 +221,7 @@ impl ClusterState {
             );
             return Err(conflict("no-such-step", message));
         }
+        upgrade.check_rows_allow(phase)?;
         self.enter_upgrade_phase(id, phase, at)
     }
 
