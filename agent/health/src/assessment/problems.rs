@@ -5,6 +5,7 @@
 //! `state.holder` is the primary.
 
 mod node;
+mod standby_names;
 
 use super::availability::standby_remedy;
 use super::{Answer, Evidence, Problem, Severity};
@@ -24,6 +25,7 @@ pub(super) fn find(evidence: &Evidence<'_>) -> Vec<Problem> {
     }
     problems.extend(differing_configuration(evidence));
     problems.extend(differing_checksums(evidence));
+    problems.extend(standby_names::find(evidence));
     problems.extend(failing_majority(evidence));
     problems.extend(reduced_protection(evidence));
     problems.extend(procedures(evidence));

@@ -127,6 +127,11 @@ entries! {
     STANDBY_DIFFERS = "standby-differs", [Command], "has data that differs from the primary",
         "Find out which node is right. If the primary is, run \"pgctl reinit {node}\", then \"pgctl backup drill \
          --standby {node}\".";
+    /// Another server, such as a file-system copy of this standby, confirms commits under its name. A failover can lose
+    /// them.
+    STANDBY_NAME_IN_USE = "standby-name-in-use", [Manual], "shares its replication name with another server",
+        "Find the other server by its address in pg_stat_replication on the primary. Stop it, or give it another \
+         application_name and slot.";
     SYNC_DEGRADED = "sync-degraded", [Command, Manual], "commits wait for fewer standbys than configured";
     /// See [`binaries-run`](#binaries-run).
     TAKEOVER_BINARIES = "takeover-binaries", [Manual], "cannot run its PostgreSQL binaries";
