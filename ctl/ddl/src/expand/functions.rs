@@ -15,6 +15,7 @@
 //!
 //! Values are compared by their stored representation (`record_image_ne`), so 1.0 differs from 1.00.
 
+use super::trigger_order::{reject_early_trigger, reject_late_trigger};
 use super::{Column, Expansion, SETTINGS, Shadow, Table, literal};
 use crate::model::quote;
 
@@ -85,14 +86,16 @@ pub fn backfill_function(expansion: &Expansion, table: &Table, table_index: usiz
     let assignments = table
         .shadows()
         .map(|(column, shadow)| format!("  NEW.{} := {};", quote(&shadow.name), up(table, column, shadow)));
-    let lines: Vec<String> = skip_unrelated_update(table)
-        .into_iter()
+    let lines: Vec<String> = std::iter::once(reject_late_trigger(expansion))
+        .chain(skip_unrelated_update(table))
         .chain(assignments)
         .collect();
-    // Widening an integer depends on no setting or privilege, and switching them costs more than the function itself.
+    // Widening an integer depends on none of the other settings, and switching them takes time for each row. The writer
+    // may lack the privilege to read `pg_trigger`.
     if table.only_widens_integers() {
         return format!(
-            "CREATE OR REPLACE FUNCTION {}() RETURNS trigger LANGUAGE plpgsql AS {}",
+            "CREATE OR REPLACE FUNCTION {}() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER \
+             SET search_path = pg_catalog, pg_temp AS {}",
             function_name(expansion, table_index, "last"),
             pg_quote::dollar_quoted(
                 "pgctl",
@@ -113,7 +116,16 @@ pub fn backfill_function(expansion: &Expansion, table: &Table, table_index: usiz
 /// It also records which version the write came through, before the table's own triggers can change an old column. In
 /// the generated code, `there_N` holds the old value converted to the new type.
 pub fn first_trigger_function(expansion: &Expansion, table: &Table, table_index: usize) -> String {
-    let mut lines = Vec::new();
+    // An earlier trigger misses only what was written to a shadow column. In an INSERT, the fields of `OLD` are null.
+    let written: Vec<String> = table
+        .shadows()
+        .map(|(_, shadow)| changed_condition(&quote(&shadow.name)))
+        .collect();
+    let mut lines = vec![format!(
+        "  IF {} THEN\n{}\n  END IF;",
+        written.join(" OR "),
+        reject_early_trigger(expansion)
+    )];
     let mut declarations = "  used_old boolean := false;\n  used_new boolean := false;".to_owned();
     for (position, (column, shadow)) in table.shadows().enumerate() {
         let (old, new) = (quote(&column.name), quote(&shadow.name));
@@ -152,7 +164,7 @@ pub fn first_trigger_function(expansion: &Expansion, table: &Table, table_index:
 ///
 /// In the generated code, `back_N` holds the new value converted back to the old type.
 pub fn last_trigger_function(expansion: &Expansion, table: &Table, table_index: usize) -> String {
-    let mut lines = Vec::new();
+    let mut lines = vec![reject_late_trigger(expansion)];
     let mut declarations = String::new();
     for (position, (column, shadow)) in table.shadows().enumerate() {
         let (old, new) = (quote(&column.name), quote(&shadow.name));

@@ -4,8 +4,10 @@
 //! PostgreSQL fires triggers in the byte order of their names. A `BEFORE` row trigger that fires after the last one
 //! changes only the old column. One that fires before the first does not see what the new application wrote.
 //!
-//! An event trigger would need a superuser, so nothing prevents such a trigger while a version is open. The contraction
-//! therefore checks the triggers again, and also the rows, because the trigger may no longer exist.
+//! An event trigger would need a superuser, so nothing prevents such a trigger while a version is open. Instead, pgctl's
+//! trigger functions look for one in `pg_trigger` and reject the write. They miss a trigger that is newer than the
+//! snapshot of a `REPEATABLE READ` or `SERIALIZABLE` transaction, and those from earlier releases do not look at all. The
+//! contraction therefore checks the triggers again, and also the rows, because the trigger may no longer exist.
 
 use super::facts::Facts;
 use super::functions::{bare_trigger_names, conversion_sql};
@@ -85,6 +87,30 @@ pub fn check_triggers<'a>(
         keys = literal(&format!("{last}_keys")),
         last = literal(&last),
     )))
+}
+
+/// Returns PL/pgSQL for the first trigger function that rejects the write if another trigger has fired before it.
+pub fn reject_early_trigger(expansion: &Expansion) -> String {
+    let (first, _) = bare_trigger_names(&expansion.version);
+    reject_write(&format!("tgname < {}", literal(&first)), "before")
+}
+
+/// Returns PL/pgSQL for the last trigger function that rejects the write if another trigger can fire after it.
+pub fn reject_late_trigger(expansion: &Expansion) -> String {
+    let (_, last) = bare_trigger_names(&expansion.version);
+    reject_write(&format!("tgname > {}", literal(&last)), "after")
+}
+
+/// The query runs for each row, so `names` is a single range of the index on `tgrelid` and `tgname`. `TG_RELID` is the
+/// partition, which also has its parents' triggers.
+fn reject_write(names: &str, side: &str) -> String {
+    format!(
+        "  DECLARE it name; BEGIN SELECT tgname INTO it FROM pg_trigger WHERE tgrelid = TG_RELID AND {names} \
+         AND tgname !~ '^[!~]pgctl_' AND tgtype & 3 = 3 AND tgtype & CASE TG_OP WHEN 'INSERT' THEN 4 ELSE 16 END <> 0 \
+         AND tgenabled::text IN ('A', CASE current_setting('session_replication_role') WHEN 'replica' THEN 'R' ELSE 'O' END);\n  \
+         IF FOUND THEN RAISE object_not_in_prerequisite_state USING MESSAGE = format('trigger %I on %s fires {side} \
+         pgctl''s trigger %I, so its changes to a row can be lost; {REMEDY}', it, TG_RELID::regclass, TG_NAME); END IF; END;"
+    )
 }
 
 /// Returns SQL for each changing column that fails unless, in every row, one of the two values is the conversion of the
