@@ -157,6 +157,8 @@ pub struct ServerConf {
     pub upstream: Option<Upstream>,
     /// Further hosts and ports that the WAL receiver tries after `upstream`.
     pub other_upstreams: Vec<(String, u16)>,
+    /// Whether an `upstream` in another cluster may be a standby. Otherwise it must accept writes.
+    pub source_may_be_standby: bool,
     /// The password for the upstream, if it may differ from the one in the instance's [`Credentials`].
     pub upstream_password: Option<Secret>,
     /// `primary_slot_name`.
@@ -198,6 +200,7 @@ impl ServerConf {
         ServerConf {
             upstream: None,
             other_upstreams: Vec::new(),
+            source_may_be_standby: false,
             upstream_password: None,
             slot: None,
             synchronous_standby_names: String::new(),

@@ -441,6 +441,7 @@ pub(super) fn startup_conf(conf: &Conf, recovery: Option<Recovery>) -> ServerCon
     ServerConf {
         upstream: conf.upstream.clone(),
         other_upstreams: Vec::new(),
+        source_may_be_standby: conf.missed_wal_end.is_some(),
         upstream_password: None,
         slot: conf.slot.clone(),
         synchronous_standby_names: conf.synchronous_standby_names.clone(),

@@ -266,6 +266,7 @@ pub fn conf(upstream: Option<Upstream>) -> ServerConf {
     ServerConf {
         upstream,
         other_upstreams: Vec::new(),
+        source_may_be_standby: false,
         upstream_password: None,
         slot: None,
         synchronous_standby_names: String::new(),

@@ -30,6 +30,9 @@ pub struct StreamingDiagnosis {
     /// The replay progress of a server that does not accept connections yet.
     #[serde(default)]
     pub replays: Option<ReplayProgress>,
+    /// The upstream's end of WAL, if the upstream is able to stream and its cluster has become a standby cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub demoted_source_end: Option<Lsn>,
 }
 
 /// Returns whether a startup process with this wait event has replayed all WAL that it can find.

@@ -230,7 +230,7 @@ pub struct Upstream {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub certified: bool,
     /// The upstream belongs to another cluster, whose connection string supplies the remaining parameters. It is
-    /// followed while it accepts writes.
+    /// followed while it accepts writes, and for the last WAL of a handover.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub outside: bool,
 }

@@ -100,7 +100,8 @@ pub(super) async fn verify_handover(
         conflict(
             "handover-incomplete",
             format!("could not verify that the other site has all commits: {why}"),
-            "Neither site accepts writes. Run \"pgctl site promote\" on this cluster to resume writes here.",
+            "Neither site accepts writes. The other site fetches the missing WAL once it can reach this one, so repeat \
+             this command. To resume writes here instead, run \"pgctl site promote\" on this cluster.",
         )
     };
     // If the other site has already been promoted, there is nothing left to verify.

@@ -8,12 +8,16 @@ use super::{NodeView, copy_source};
 use agent_core::cluster::{ClusterState, OtherCluster, ServerSettings, SitePhase, SyncMode, SyncRule};
 use agent_core::ids::NodeId;
 use agent_core::view::Upstream;
+use pg_formats::Lsn;
 
 /// The settings in the agent's include file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conf {
     pub upstream: Option<Upstream>,
     pub slot: Option<String>,
+    /// Set while a standby leader fetches the last WAL of a source cluster that has no primary anymore: the end of that
+    /// WAL. Only then may an `upstream` in another cluster be a standby.
+    pub missed_wal_end: Option<Lsn>,
     pub synchronous_standby_names: String,
     /// The physical slots of the synchronous standbys, so that logical replication consumers receive no change that a
     /// failover would lose.
@@ -40,6 +44,7 @@ impl Conf {
         Conf {
             upstream: None,
             slot: None,
+            missed_wal_end: None,
             synchronous_standby_names: SyncRule::unsatisfiable(),
             synchronous_slots: Vec::new(),
             slot_budget_bytes: state.settings.slot_budget_bytes,

@@ -16,6 +16,7 @@ use agent_core::ids::NodeId;
 use agent_core::streaming_diagnosis::{UpstreamAnswer, waits_for_wal};
 use agent_core::time::WallTime;
 use agent_core::view::{Server, ServerPhase, StandbyView, Upstream};
+use pg_formats::Lsn;
 use std::time::Duration;
 
 /// How long to wait for one server of the source cluster before trying the next.
@@ -51,11 +52,16 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let source_upstream = choose_source_server(view, &following.site);
     let conf = match (leader == view.me, is_promoting) {
         (true, true) => Some(view.without_upstream()),
-        (true, false) => Some(Conf {
-            upstream: Some(source_upstream.clone()),
-            slot: following.site.slot.clone(),
-            ..view.without_upstream()
-        }),
+        (true, false) => {
+            let missed_wal_end = missed_wal_end(view, &source_upstream);
+            Some(Conf {
+                upstream: Some(source_upstream.clone()),
+                // A standby of the source cluster may have no usable copy of the slot.
+                slot: following.site.slot.clone().filter(|_| missed_wal_end.is_none()),
+                missed_wal_end,
+                ..view.without_upstream()
+            })
+        }
         (false, _) => view.standby_conf(leader),
     };
     let Some(conf) = conf else {
@@ -172,11 +178,34 @@ pub(super) fn choose_source_server(view: &NodeView<'_>, site: &SourceSite) -> Up
     }
 }
 
-/// Keeps the current server while it streams, and otherwise tries each in turn.
+/// Returns the end of WAL of `source`, if that server's cluster has become a standby cluster and this standby lacks
+/// some of that WAL.
+///
+/// The stream can break before the source's primary has sent its shutdown checkpoint. No primary is left to send the
+/// rest, so a standby must. That stream ends at the returned position: the source cluster now follows this one, and a
+/// stream from it prevents a promotion.
+fn missed_wal_end(view: &NodeView<'_>, source: &Upstream) -> Option<Lsn> {
+    let (Server::Standby(standby), Some(conf)) = (&view.pg.server, &view.conf) else {
+        return None;
+    };
+    // The diagnosis and the configuration apply only to the server that they were made for.
+    let is_source = |upstream: &Upstream| upstream.host == source.host && upstream.port == source.port;
+    if !standby.upstream.as_ref().is_some_and(is_source) || !conf.upstream.as_ref().is_some_and(is_source) {
+        return None;
+    }
+    let end = match &view.pg.not_streaming {
+        Some(diagnosis) if diagnosis.answer.is_some() => diagnosis.demoted_source_end,
+        // A standby that streams is not diagnosed.
+        _ => conf.missed_wal_end,
+    };
+    end.filter(|end| standby.position.lsn < *end)
+}
+
+/// Keeps the current server while it streams or has missed WAL to send, and otherwise tries each in turn.
 fn source_server_index(view: &NodeView<'_>, site: &SourceSite) -> usize {
     let waited = view.without_stream_for();
-    if waited < SOURCE_SERVER_TIMEOUT
-        && let Some(current) = view.conf.as_ref().and_then(|conf| conf.upstream.as_ref())
+    if let Some(current) = view.conf.as_ref().and_then(|conf| conf.upstream.as_ref())
+        && (waited < SOURCE_SERVER_TIMEOUT || missed_wal_end(view, current).is_some())
         && let Some(index) = site
             .servers
             .iter()

@@ -57,6 +57,7 @@ pub(crate) fn writable_conf(names: &str) -> Conf {
     Conf {
         upstream: None,
         slot: None,
+        missed_wal_end: None,
         synchronous_standby_names: names.to_owned(),
         synchronous_slots: ["pgctl_n2_2", "pgctl_n3_3"].map(str::to_owned).into(),
         slot_budget_bytes: 16 << 30,

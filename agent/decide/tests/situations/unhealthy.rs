@@ -60,6 +60,7 @@ fn primary_view(state: &ClusterState, probes: ProbeResults) -> NodeView<'_> {
     let conf = Conf {
         upstream: None,
         slot: None,
+        missed_wal_end: None,
         synchronous_standby_names: "ANY 1 (\"n2_e1\", \"n3_e1\")".to_owned(),
         synchronous_slots: ["pgctl_n2_2", "pgctl_n3_3"].map(str::to_owned).into(),
         slot_budget_bytes: 16 << 30,

@@ -188,11 +188,11 @@ fn primary_conninfo(
         pairs.push(("dbname", SLOT_SYNC_DATABASE));
     }
     let tls_pairs = conninfo_pairs(config, credentials, upstream);
-    pairs.extend(
-        tls_pairs
-            .iter()
-            .map(|(name, value)| (name.as_str(), value.as_str())),
-    );
+    pairs.extend(tls_pairs.iter().map(|(name, value)| match name.as_str() {
+        // The keyword stays, because `parse_upstream` recognizes a server of another cluster by it.
+        "target_session_attrs" if conf.source_may_be_standby => (name.as_str(), "any"),
+        _ => (name.as_str(), value.as_str()),
+    }));
     write_conninfo(&pairs)
 }
 

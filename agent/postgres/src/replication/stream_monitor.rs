@@ -146,6 +146,7 @@ impl MonitorState {
             answer: findings.answer,
             slot: findings.slot,
             replays: replay.map(ReplayedSegment::progress),
+            demoted_source_end: findings.demoted_source_end,
         }
     }
 }

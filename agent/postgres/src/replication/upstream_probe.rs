@@ -2,7 +2,7 @@
 //! it replicates from) and classifying the response. No system view shows the cause, and the server log cannot be
 //! parsed because it may be translated.
 
-use crate::configuration::owned_settings::RESTORE_COMMAND_RELOAD_VERSION;
+use crate::configuration::owned_settings::{RESTORE_COMMAND_RELOAD_VERSION, STANDBY_CLUSTER_PARAMETER};
 use crate::processes::binaries::Binaries;
 use crate::replication::walsender::{WalSenderError, Walsender};
 use crate::{StreamInspector, wal::wal_files};
@@ -38,6 +38,8 @@ pub(crate) struct Findings {
     pub slot: Option<UpstreamSlotState>,
     /// Set if the installed binaries have another version than the running server.
     pub outdated: Option<OutdatedBinaries>,
+    /// The upstream's end of WAL, if it belongs to a source cluster that has become a standby cluster.
+    pub demoted_source_end: Option<Lsn>,
 }
 
 impl StreamInspector<'_> {
@@ -57,9 +59,31 @@ impl StreamInspector<'_> {
                 Some(server_version) => self.outdated_binaries(server_version).await,
                 None => None,
             };
+            if request.upstream.outside {
+                findings.demoted_source_end = Box::pin(self.demoted_source_end(&request.upstream)).await;
+            }
         }
         findings.answer = Some(answer);
         findings
+    }
+
+    /// Returns the end of WAL of `source`, if that server confirms that it belongs to a standby cluster.
+    async fn demoted_source_end(self, source: &Upstream) -> Option<Lsn> {
+        let credentials = self.instance.credentials();
+        let target = self
+            .instance
+            .remote_servers()
+            .upstream_target(source, &credentials.replication_user)
+            .await
+            .ok()?;
+        let mut server = Walsender::connect(target, credentials.replication_password.expose())
+            .await
+            .ok()?;
+        let end = server.identify().await.ok()?.wal_end;
+        // This fails on a server that pgctl does not manage.
+        let standby_cluster = server.show(STANDBY_CLUSTER_PARAMETER).await;
+        server.close().await;
+        (standby_cluster.ok()? == "on").then_some(end)
     }
 
     /// Logs in, compares the system identifier and the timeline history, and tries to stream. Both variants carry the

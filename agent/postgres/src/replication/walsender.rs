@@ -104,6 +104,12 @@ impl Walsender {
         Ok(rows.one()?)
     }
 
+    /// Returns the value of a configuration parameter.
+    pub(crate) async fn show(&mut self, parameter: &str) -> Result<String, WalSenderError> {
+        let command = format!("SHOW {parameter}");
+        Ok(with_timeout("the server did not respond", self.0.value::<String>(&command)).await??)
+    }
+
     pub(crate) async fn identify(&mut self) -> Result<ServerIdentity, WalSenderError> {
         let row = self.row("IDENTIFY_SYSTEM").await?;
         Ok(ServerIdentity::from_row(&row)?)

@@ -4,7 +4,7 @@
 //! Commands and error IDs call each of the two clusters a site. `east` starts as the source and `west` as its standby
 //! cluster. `site follow` turns a source into a standby cluster, and `site promote` does the reverse.
 
-use crate::cli_helpers::expect_error_id;
+use crate::cli_helpers::{expect_error_id, json};
 use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use crate::plain::PlainServer;
 use anyhow::{Context, Result, ensure};
@@ -64,6 +64,42 @@ pub async fn two_sites(
     Ok((east, west))
 }
 
+/// Sends `signal` to the startup process of a standby.
+async fn signal_startup_process(standby: SocketAddr, signal: &str) -> Result<()> {
+    let pid = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'";
+    sql::query(
+        standby,
+        &format!("COPY ({pid}) TO PROGRAM 'kill -{signal} $(cat)'"),
+    )
+    .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_handover_completes_after_a_network_cut_during_the_shutdown() -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let (east, west) = two_sites(&lab, |cluster| cluster).await?;
+    let follow = ["site", "follow", &conninfo(&west), "--yes"];
+    lab.network()?.cut(
+        east.node("n1").host().endpoint()?,
+        west.node("n1").host().endpoint()?,
+    )?;
+    // Once the WAL sender is gone, TCP cannot deliver later WAL by retransmission.
+    wait_for_value(server(&east), "SELECT count(*) FROM pg_stat_replication", "0").await?;
+    sql::query(server(&east), "INSERT INTO goods VALUES (1001)").await?;
+    // `--force` skips the check before the shutdown, which a cut that begins a moment later would pass.
+    east.pgctl_ok(&[&follow[..], &["--force"]].concat()).await?;
+    wait_for_value(server(&east), "SELECT pg_is_in_recovery()", "t").await?;
+    assert_eq!(sql::value(server(&west), COUNT).await?, "1000");
+
+    lab.network()?.heal()?;
+    // Repeating the command verifies that `west` has all WAL.
+    east.pgctl_ok(&follow).await?;
+    west.pgctl_ok(&PROMOTE).await?;
+    sql::query(server(&west), "INSERT INTO goods VALUES (1002)").await?;
+    wait_for_value(server(&east), COUNT, "1002").await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_do_not_move_to_a_site_that_lacks_commits() -> Result<()> {
     let lab = Lab::new()?;
@@ -75,10 +111,21 @@ async fn writes_do_not_move_to_a_site_that_lacks_commits() -> Result<()> {
     sql::query(server(&east), "INSERT INTO goods VALUES (1001)").await?;
 
     east.pgctl_ok(&[&follow[..], &["--force"]].concat()).await?;
-    west.start().await?;
-    wait_for_value(server(&west), COUNT, "1000").await?;
     // The former primary is the only server with the last row, and it is between a stop and a start.
     east.node_mut("n1").power_off()?;
+    west.start().await?;
+    wait_for_value(server(&west), COUNT, "1000").await?;
+    wait_until("the agent knows the end of WAL", RECOVERY_TIMEOUT, || async {
+        let status = json(&west, &["site", "status"]).await?;
+        ensure!(
+            status["lsn"].as_str().is_some_and(|lsn| !lsn.is_empty()),
+            "{status}"
+        );
+        Ok(())
+    })
+    .await?;
+    // Keep `west` from fetching that row when `east` returns.
+    signal_startup_process(server(&west), "STOP").await?;
     let restart = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         east.start().await
@@ -87,6 +134,7 @@ async fn writes_do_not_move_to_a_site_that_lacks_commits() -> Result<()> {
 
     // Follow the error's hint: promote `east` again, let `west` catch up, and repeat the handover.
     east.pgctl_ok(&PROMOTE).await?;
+    signal_startup_process(server(&west), "CONT").await?;
     wait_for_value(server(&west), COUNT, "1001").await?;
     east.pgctl_ok(&follow).await?;
     west.pgctl_ok(&PROMOTE).await?;

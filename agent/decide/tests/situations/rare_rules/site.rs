@@ -9,7 +9,7 @@ use agent_core::ids::{Epoch, NodeId};
 use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer};
 use agent_core::time::MonoTime;
 use agent_core::view::{PgObservation, Server};
-use agent_decide::node::{NodeAction, NodeView};
+use agent_decide::node::{Conf, NodeAction, NodeView};
 
 /// Returns the view of a running standby after it has applied the configuration that its agent asks for.
 fn configured_standby(me: NodeId, state: &ClusterState, pg: PgObservation) -> NodeView<'_> {
@@ -70,6 +70,41 @@ fn only_the_standby_leader_streams_from_the_source_cluster() {
         let upstream = conf.upstream.expect("an upstream");
         assert_eq!((upstream.host.as_str(), upstream.outside), (host, outside));
     }
+}
+
+#[test]
+fn the_standby_leader_streams_from_a_demoted_source_only_until_it_has_its_wal() {
+    let (state, end) = (following(), at(2, 400).lsn);
+    let mut view = configured_standby(N1, &state, standby(at(2, 300), false));
+    let ordinary = view.conf.clone().expect("a configuration");
+    let diagnosis = |demoted_source_end| StreamingDiagnosis {
+        answer: Some(UpstreamAnswer::Streams),
+        demoted_source_end,
+        ..StreamingDiagnosis::default()
+    };
+    for nothing_missed in [None, Some(at(2, 300).lsn)] {
+        view.pg.not_streaming = Some(diagnosis(nothing_missed));
+        assert_node(&view, "not-streaming", &[]);
+    }
+
+    // The leader keeps this server, although it is the turn of the next one.
+    view.memory.not_streaming_since = Some(MonoTime(NOW.0 - 6_000));
+    view.pg.not_streaming = Some(diagnosis(Some(end)));
+    let fetching = Conf {
+        slot: None,
+        missed_wal_end: Some(end),
+        ..ordinary.clone()
+    };
+    let configure = |conf| [NodeAction::Configure { conf, lineage: None }];
+    assert_node(&view, "follow-the-other-site", &configure(fetching.clone()));
+
+    let streaming_at = |lsn| {
+        let mut view = configured_standby(N1, &state, standby(at(2, lsn), true));
+        view.conf = Some(fetching.clone());
+        view
+    };
+    assert_node(&streaming_at(399), "streaming", &[]);
+    assert_node(&streaming_at(400), "follow-the-other-site", &configure(ordinary));
 }
 
 #[test]
