@@ -3,7 +3,7 @@
 //! An upgrade awaits the cutover (the switch of clients to the new version) in the phase `following`, or `ready` with
 //! `--pg-upgrade`. With `--replace`, the new cluster finally takes over the old one's name and ports.
 
-use crate::fixture::Fixture;
+use crate::fixture::{Fixture, wait_for_value};
 use crate::upgrade_fixture::{
     ensure_replaced_by, logs, start_upgrade, switch_clusters, upgradable_cluster, wait_for_phase,
     writable_server,
@@ -73,7 +73,7 @@ async fn file_methods_keep_logical_slot_and_raised_limit() -> Result<()> {
     sql::query_in(
         address,
         "app",
-        "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')",
+        "SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')",
     )
     .await?;
     // Both file-based methods must cope with the raised limit and the slot, and `pg_upgrade` must migrate the slot.
@@ -85,12 +85,17 @@ async fn file_methods_keep_logical_slot_and_raised_limit() -> Result<()> {
     wait_for_phase(&fixture, "ready").await?;
     let Fixture { cluster, writer, .. } = fixture;
     writer.stop().await;
-    sql::query_in(
-        address,
-        "app",
-        "SELECT pg_replication_slot_advance('cdc', pg_current_wal_lsn())",
-    )
-    .await?;
+    // The consumer runs until the shutdown, as the manual requires. Any later transaction in its database, even one of
+    // autovacuum, would otherwise leave unconsumed WAL, on which `pg_upgrade` fails.
+    let _consumer = tokio::process::Command::new(old.join("pg_recvlogical"))
+        .args(["--start", "--slot=cdc", "--no-loop", "--file"])
+        .arg(lab.dir().join("changes"))
+        .arg(format!("--dbname=postgresql://postgres@{address}/app"))
+        .kill_on_drop(true)
+        .spawn()?;
+    let state = "SELECT state FROM pg_stat_replication WHERE application_name = 'pg_recvlogical'";
+    wait_for_value(address, state, "streaming").await?;
+    sql::query_in(address, "app", "SELECT pg_current_xact_id()").await?;
     cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
     let serving = writable_server(&crate::upgrade_fixture::new_servers(&[address])).await?;
     ensure!(
