@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use crate::pg_tools;
 use crate::table_restore::{Psql, succeeded};
 use std::io::{self, BufRead, BufReader, Write};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
 use std::thread::JoinHandle;
 
 /// The exit code of `psql` after an error in a statement, as opposed to a lost connection.
@@ -17,26 +17,51 @@ const SCRIPT_ERROR: i32 = 3;
 /// A `psql` that runs what one `pg_restore` writes.
 pub struct ObjectReplacement {
     psql: Child,
-    relay: JoinHandle<io::Result<()>>,
+    relay: JoinHandle<io::Result<ChildStdin>>,
+    /// The SQL that follows the script if `pg_restore` succeeds.
+    ending: String,
 }
 
 impl ObjectReplacement {
     /// Also returns the `pg_restore` command, which the caller must run and drop before [`ObjectReplacement::finish`].
     pub fn begin(target: &Psql) -> Result<(ObjectReplacement, Command), Failure> {
+        let (replacement, mut command) = ObjectReplacement::start(target, "", String::new())?;
+        command.arg("--single-transaction");
+        Ok((replacement, command))
+    }
+
+    /// Like [`ObjectReplacement::begin`], but commits only if the SQL `check` succeeds after the script. The script
+    /// must have no large objects, because `pg_restore` would commit after those.
+    pub fn begin_with_check(target: &Psql, check: &str) -> Result<(ObjectReplacement, Command), Failure> {
+        ObjectReplacement::start(target, "BEGIN;\n", format!("{check}\nCOMMIT;\n"))
+    }
+
+    fn start(
+        target: &Psql,
+        opening: &'static str,
+        ending: String,
+    ) -> Result<(ObjectReplacement, Command), Failure> {
         let (script, output) =
             io::pipe().map_err(|error| Failure::local(format!("could not create a pipe: {error}")))?;
         let mut command = pg_tools::command(&target.program.with_file_name("pg_restore"));
         command
-            .args(["--clean", "--if-exists", "--single-transaction", "--file=-"])
+            .args(["--clean", "--if-exists", "--file=-"])
             .stdout(output);
-        let (psql, input) = target.start(Stdio::null())?;
-        let relay = std::thread::spawn(move || relay(BufReader::new(script), input));
-        Ok((ObjectReplacement { psql, relay }, command))
+        let (psql, mut input) = target.start(Stdio::null())?;
+        let relay = std::thread::spawn(move || -> io::Result<ChildStdin> {
+            input.write_all(opening.as_bytes())?;
+            relay(BufReader::new(script), &mut input)?;
+            Ok(input)
+        });
+        Ok((ObjectReplacement { psql, relay, ending }, command))
     }
 
     /// Waits for the transaction. `restored` is the result of `pg_restore`, which also fails if `psql` does.
     pub fn finish<T>(mut self, restored: Result<T, Failure>) -> Result<T, Failure> {
-        let is_relayed = matches!(self.relay.join(), Ok(Ok(())));
+        let is_relayed = match self.relay.join() {
+            Ok(Ok(mut input)) if restored.is_ok() => input.write_all(self.ending.as_bytes()).is_ok(),
+            _ => false,
+        };
         let status = self.psql.wait();
         let hint = match status.as_ref().ok().and_then(ExitStatus::code) {
             Some(SCRIPT_ERROR) => {

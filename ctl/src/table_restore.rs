@@ -11,10 +11,11 @@ mod selection;
 mod toc;
 
 pub use archive::Archive;
+pub use compatibility::check_definitions;
 pub use load::{Rows, load};
 pub use psql::Psql;
 pub use selection::Selection;
-pub use toc::{Entry, Toc};
+pub use toc::{Entry, Section, Toc};
 
 use crate::failure::Failure;
 use crate::output;

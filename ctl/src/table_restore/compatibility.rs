@@ -1,6 +1,7 @@
-//! Checks that the target database's own types and functions cannot change the values that a table restore loads.
+//! Checks that the target database's own types and functions cannot change the values that a table or schema restore
+//! loads.
 //!
-//! A restored table uses whichever type has the right name in the target database. The check runs in the load's
+//! A restored table uses whichever type has the right name in the target database. The check runs in a
 //! transaction, after the tables are created. It follows their columns through the system catalog to every nested type,
 //! and to the functions of generated columns, and compares each with its definition in the dump.
 
@@ -10,7 +11,7 @@ use super::toc::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns SQL that raises an error unless the types and functions are known to keep every value.
-pub(super) fn check_definitions(selection: &Selection<'_>) -> String {
+pub fn check_definitions(selection: &Selection<'_>) -> String {
     let toc = selection.toc;
     let created: BTreeSet<u32> = selection.entries().map(|entry| entry.id).collect();
     let used = used_definitions(selection);

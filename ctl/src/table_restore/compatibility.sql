@@ -148,6 +148,6 @@ BEGIN
     IF problems <> '{}' THEN
         RAISE 'cannot load the rows: types or functions of the target database could change their values'
             USING DETAIL = array_to_string(problems, E'\n'),
-            HINT = 'Rename these objects in the target database, so that pgctl restores them from the source. Or load into an empty database.';
+            HINT = 'Rename these objects in the target database. A restore with --table then creates them from the source. Or load into an empty database.';
     END IF;
 END

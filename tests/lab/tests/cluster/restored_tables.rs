@@ -203,6 +203,29 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
         ensure!(low == [[Some("1.1234".to_owned())]], "{source:?}: {low:?}");
     }
 
+    // The same holds for a schema whose table uses the types of another schema.
+    let query_empty = async |text: &str| sql::query_in(address, "empty", text).await;
+    let schema = ["--schema", "billing", "--dbname", &empty];
+    let clean_schema = [&schema[..], &["--clean"]].concat();
+    let quotes = "SELECT concat_ws(' ', count(*), min((best).low)) FROM billing.quotes";
+    query_empty("CREATE SCHEMA billing").await?;
+    query_empty(&compatible.replace("(14,4)", "(14,2)")).await?;
+    // The first attempt leaves an empty table, which the second one must not replace.
+    for options in [&schema[..], &clean_schema[..]] {
+        let error = restore(&from_dump, options).err().context("a rounding domain")?;
+        ensure!(format!("{error:#}").contains("type public.price"), "{error:#}");
+        let found = query_empty(quotes).await?;
+        ensure!(found == [[Some("0".to_owned())]], "{options:?}: {found:?}");
+    }
+    query_empty("DROP SCHEMA billing CASCADE; CREATE SCHEMA billing").await?;
+    query_empty(compatible).await?;
+    for options in [&schema[..], &clean_schema[..]] {
+        restore(&from_dump, options)?;
+        let found = query_empty(quotes).await?;
+        ensure!(found == [[Some("1 1.1234".to_owned())]], "{options:?}: {found:?}");
+        query_empty("DELETE FROM billing.quotes").await?;
+    }
+
     // Extraction into a dump file reports the objects that the file needs but lacks.
     let file = format!("{scratch_dir}/events.dump");
     let report = restore(&from_backup, &["--table", "events", "--dump", &file])?;

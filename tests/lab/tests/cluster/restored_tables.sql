@@ -33,3 +33,7 @@ CREATE TYPE offer AS (low price, high price);
 CREATE FUNCTION twice(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1 * 2';
 CREATE TABLE prices (id int, offers offer[], doubled int GENERATED ALWAYS AS (twice(id)) STORED);
 INSERT INTO prices VALUES (1, ARRAY[(1.1234, 2.1234)::offer]);
+CREATE SCHEMA billing;
+CREATE DOMAIN billing.rate AS numeric(6,3);
+CREATE TABLE billing.quotes (id int PRIMARY KEY, rate billing.rate, best offer);
+INSERT INTO billing.quotes VALUES (1, 0.125, (1.1234, 2.1234));

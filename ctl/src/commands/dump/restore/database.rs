@@ -9,6 +9,9 @@
 //!
 //! The last method applies with `--schema`, and if the database cannot be exchanged.
 //!
+//! `--schema` checks the destination's types as `--table` does: before the commit with `--clean`, and otherwise between
+//! the definitions and the rows.
+//!
 //! A dump is normally streamed into `pg_restore`. For parallel jobs, the directory format or a partial restore, it is
 //! first written to a temporary directory.
 
@@ -18,7 +21,7 @@ use crate::failure::Failure;
 use crate::object_replacement::ObjectReplacement;
 use crate::output::Format;
 use crate::repositories::repository_failure;
-use crate::table_restore::{self, Archive, Psql, Report, Rows, Selection};
+use crate::table_restore::{self, Archive, Entry, Psql, Report, Rows, Section, Selection};
 use repository::{Dump, DumpFormat, Repository, extract_directory_dump, read_dump};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -34,49 +37,105 @@ pub(super) struct DatabaseLoad<'a> {
 
 impl DatabaseLoad<'_> {
     pub(super) async fn run(&self, target: &Psql) -> Result<Report, Failure> {
-        // Selected tables are always loaded in one transaction, which also drops them for `--clean`.
-        if !self.args.table.is_empty() {
-            return self.load_into(target).await;
+        if self.args.is_partial() {
+            return self.load_selection(target).await;
         }
+        self.load_database(target).await.map(|()| Report::default())
+    }
+
+    async fn load_database(&self, target: &Psql) -> Result<(), Failure> {
+        let jobs = self.args.jobs;
         if !self.args.clean {
-            return self.load_into(target).await.map_err(partial_load_failure);
+            let loaded = self.load_everything(self.client(target), jobs).await;
+            return loaded.map_err(partial_load_failure);
         }
         // For `--clean`, load a new database and exchange it for the old one if possible. Otherwise replace the objects
         // within the database, in one transaction and therefore with one job.
-        if !self.args.is_partial()
-            && let Some(replacement) = Replacement::begin(target)?
-        {
-            let report = self.load_into(&replacement.new).await?;
-            return replacement.finish().map(|()| report);
+        if let Some(replacement) = Replacement::begin(target)? {
+            self.load_everything(self.client(&replacement.new), jobs).await?;
+            return replacement.finish();
         }
         let (objects, command) = ObjectReplacement::begin(target)?;
-        let restored = self.run_pg_restore(command, target, 1).await;
+        let restored = self.load_everything(command, 1).await;
         objects.finish(restored)
     }
 
-    /// Has `pg_restore` connect to `target` itself.
-    async fn load_into(&self, target: &Psql) -> Result<Report, Failure> {
+    async fn load_everything(&self, mut command: Command, jobs: u32) -> Result<(), Failure> {
+        if !self.args.needs_work_dir(self.dump, jobs) {
+            command.arg("--exit-on-error");
+            return load_from_stream(command, self.repository, self.dump).await;
+        }
+        let work = WorkDir::create_in(&self.args.work_dir, &self.dump.id)?;
+        let source = work.fetch(self.repository, self.dump).await?;
+        self.load_from_path(command, &source, jobs)
+    }
+
+    /// Loads the tables or schemas that the options select.
+    async fn load_selection(&self, target: &Psql) -> Result<Report, Failure> {
+        let args = self.args;
+        let work = WorkDir::create_in(&args.work_dir, &self.dump.id)?;
+        let source = work.fetch(self.repository, self.dump).await?;
+        let archive = work.open_archive(&source, self.dump, program(args, "pg_restore"))?;
+        let selection = Selection::of(
+            &archive.toc,
+            partial::requested_entries(&archive.toc, args, target)?,
+        );
+        if args.table.is_empty() {
+            return self.load_schemas(&archive, &source, &selection, target);
+        }
+        table_restore::load(&archive, selection, Rows::Archive, target, args.clean)
+    }
+
+    /// Passes the selected entries to `pg_restore`. `source` is the path of `archive`.
+    fn load_schemas(
+        &self,
+        archive: &Archive,
+        source: &Path,
+        selection: &Selection<'_>,
+        target: &Psql,
+    ) -> Result<Report, Failure> {
+        let mut report = Report::default();
+        if self.args.clean {
+            selection.check_replaceable(target, &mut report)?;
+        }
+        for warning in selection.not_restored() {
+            report.warn(warning);
+        }
+        let load = |mut command: Command, entries: &[&Entry], jobs: u32| -> Result<(), Failure> {
+            command.arg(archive.use_list(entries)?);
+            self.load_from_path(command, source, jobs)
+        };
+        let check = table_restore::check_definitions(selection);
+        if self.args.clean {
+            let entries: Vec<&Entry> = selection.entries().collect();
+            let (objects, command) = ObjectReplacement::begin_with_check(target, &check)?;
+            return objects.finish(load(command, &entries, 1)).map(|()| report);
+        }
+        let (before_rows, rest): (Vec<&Entry>, Vec<&Entry>) = selection
+            .entries()
+            .partition(|entry| entry.section == Section::PreData);
+        load(self.client(target), &before_rows, 1)
+            .and_then(|()| target.lines(&format!("BEGIN;\n{check}\nCOMMIT;")))
+            .and_then(|_| load(self.client(target), &rest, self.args.jobs))
+            .map_err(partial_load_failure)?;
+        Ok(report)
+    }
+
+    /// Returns a `pg_restore` that connects to `target` itself.
+    fn client(&self, target: &Psql) -> Command {
         let mut command = target.client("pg_restore");
         // With `-o json`, standard output must stay valid JSON.
         if self.format == Format::Json {
             command.stdout(std::io::stderr());
         }
-        self.run_pg_restore(command, target, self.args.jobs).await
+        command
     }
 
-    async fn run_pg_restore(
-        &self,
-        mut command: Command,
-        target: &Psql,
-        jobs: u32,
-    ) -> Result<Report, Failure> {
-        command.arg("--exit-on-error");
-        if self.args.needs_work_dir(self.dump, jobs) {
-            command.arg(format!("--jobs={jobs}"));
-            return load_from_work_dir(command, self.repository, self.dump, target, self.args).await;
-        }
-        load_from_stream(command, self.repository, self.dump).await?;
-        Ok(Report::default())
+    /// Runs `pg_restore` on a fetched dump. Parallel jobs and partial restores need such seekable files.
+    fn load_from_path(&self, mut command: Command, source: &Path, jobs: u32) -> Result<(), Failure> {
+        command.arg("--exit-on-error").arg(format!("--jobs={jobs}"));
+        let exit_status = command.arg(source).status();
+        check_exit_status(&command, self.dump, exit_status)
     }
 }
 
@@ -111,41 +170,6 @@ async fn load_from_stream(mut command: Command, repository: &Repository, dump: &
         check_exit_status(&command, dump, exit_status)?;
     }
     streamed.map_err(repository_failure)
-}
-
-/// Writes the dump to a temporary directory and loads it from there, because parallel jobs and partial restores need
-/// seekable files.
-async fn load_from_work_dir(
-    mut command: Command,
-    repository: &Repository,
-    dump: &Dump,
-    target: &Psql,
-    args: &Args,
-) -> Result<Report, Failure> {
-    let work = WorkDir::create_in(&args.work_dir, &dump.id)?;
-    let source = work.fetch(repository, dump).await?;
-    let mut report = Report::default();
-    if args.is_partial() {
-        let archive = work.open_archive(&source, dump, program(args, "pg_restore"))?;
-        let selection = Selection::of(
-            &archive.toc,
-            partial::requested_entries(&archive.toc, args, target)?,
-        );
-        // pgctl restores selected tables itself, with the rows from this archive. For selected schemas, it passes a
-        // list of entries to `pg_restore`.
-        if !args.table.is_empty() {
-            return table_restore::load(&archive, selection, Rows::Archive, target, args.clean);
-        }
-        if args.clean {
-            selection.check_replaceable(target, &mut report)?;
-        }
-        for warning in selection.not_restored() {
-            report.warn(warning);
-        }
-        command.arg(archive.use_list(&selection.entries().collect::<Vec<_>>())?);
-    }
-    let exit_status = command.arg(&source).status();
-    check_exit_status(&command, dump, exit_status).map(|()| report)
 }
 
 fn check_exit_status(

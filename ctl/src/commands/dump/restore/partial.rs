@@ -60,7 +60,8 @@ fn entries_in_schemas<'a>(
         let name = target.encode(schema, &toc.encoding)?;
         let belongs_to_schema =
             |entry: &Entry| entry.schema == name || (entry.kind == "SCHEMA" && entry.name == name);
-        if !toc.entries.iter().any(belongs_to_schema) {
+        // Entries without a schema, such as large objects, have an empty schema name.
+        if name.is_empty() || !toc.entries.iter().any(belongs_to_schema) {
             return Err(not_found("schema", schema));
         }
         entries.extend(toc.entries.iter().filter(|entry| entry.schema == name));
