@@ -3,9 +3,11 @@
 
 use crate::failure::Failure;
 use crate::output::escape_control;
+use crate::signal_guard::SignalGuard;
 use crate::table_restore::Psql;
 use serde::Deserialize;
 use std::collections::BTreeSet;
+use std::io::Write;
 
 /// The remedies for the usual reasons why `pg_restore` fails.
 pub const LOAD_HINT: &str = "If a role is missing, create it or load a dump of global objects. If an object such as a \
@@ -125,13 +127,15 @@ fn exchange_statement(oid: u32, new: &str, aside: &str) -> String {
     )
 }
 
-/// An empty database that is to replace another. It is dropped unless [`Replacement::finish`] succeeds.
+/// An empty database that is to replace another. It is dropped unless [`Replacement::finish`] succeeds, also if
+/// SIGINT, SIGTERM or SIGHUP terminates the process.
 pub struct Replacement {
     old: Psql,
     old_oid: u32,
     pub new: Psql,
     new_name: String,
     maintenance: Psql,
+    signals: SignalGuard,
 }
 
 impl Replacement {
@@ -155,16 +159,23 @@ impl Replacement {
         // An interrupted attempt has left the same name.
         let new_name = format!("pgctl_restore_{old_oid}");
         let maintenance = old.in_database("postgres");
+        // A signal waits for `CREATE DATABASE`, which could otherwise commit after the cleanup.
+        let signals = SignalGuard::install();
         if maintenance.lines(&create_script(old_oid, &new_name)).is_err() {
             return in_place("no other database could be created");
         }
-        let replacement = Replacement {
+        let mut replacement = Replacement {
             old: old.clone(),
             old_oid,
             new: old.in_database(&new_name),
             new_name,
             maintenance,
+            signals,
         };
+        let (maintenance, name) = (replacement.maintenance.clone(), replacement.new_name.clone());
+        replacement
+            .signals
+            .on_signal(move || discard(&maintenance, &name));
         let reached = replacement.new.lines("SELECT current_database()");
         if !reached.is_ok_and(|name| name.concat() == replacement.new_name) {
             return in_place("the role cannot connect to a new database");
@@ -191,7 +202,7 @@ impl Replacement {
                 "the source lacks some of its objects, such as {}",
                 escape_control(&object)
             )
-        } else if self.drop_database(&aside).is_err() {
+        } else if drop_database(&self.maintenance, &aside).is_err() {
             "it could not be dropped".to_owned()
         } else {
             return Ok(());
@@ -208,17 +219,25 @@ impl Replacement {
         let existing = self.old.utf8_lines(OBJECTS)?;
         Ok(existing.into_iter().find(|it| !restored.contains(it)))
     }
-
-    fn drop_database(&self, name: &str) -> Result<Vec<String>, Failure> {
-        let drop = format!("DROP DATABASE IF EXISTS {name} WITH (FORCE);");
-        self.maintenance.lines(&drop)
-    }
 }
 
 impl Drop for Replacement {
     fn drop(&mut self) {
-        if self.drop_database(&self.new_name).is_err() {
-            eprintln!("warning: could not drop database \"{}\"", self.new_name);
-        }
+        discard(&self.maintenance, &self.new_name);
     }
+}
+
+/// Drops the new database. After the exchange, no database has that name.
+fn discard(maintenance: &Psql, name: &str) {
+    if drop_database(maintenance, name).is_err() {
+        // After SIGHUP, the terminal may be gone, and `eprintln!` would panic.
+        let _ = writeln!(
+            std::io::stderr(),
+            "warning: could not drop database \"{name}\". To remove it, run: DROP DATABASE {name}"
+        );
+    }
+}
+
+fn drop_database(maintenance: &Psql, name: &str) -> Result<Vec<String>, Failure> {
+    maintenance.lines(&format!("DROP DATABASE IF EXISTS {name} WITH (FORCE);"))
 }

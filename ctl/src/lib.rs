@@ -38,6 +38,7 @@ mod screen;
 mod selected_cluster;
 mod server;
 mod session;
+mod signal_guard;
 mod table_restore;
 mod wall_time;
 

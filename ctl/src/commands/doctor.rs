@@ -194,6 +194,16 @@ const CHECKS: &[Check] = &[
                 'Enable hot_standby_feedback, or increase max_standby_streaming_delay. Then reset the count with pg_stat_reset() in that database on this standby.' AS hint
          FROM pg_stat_database WHERE pg_is_in_recovery() AND conflicts > 0",
     ),
+    server(
+        finding::PARTIAL_RESTORE.id,
+        Severity::Warning,
+        // A standby does not see the primary's sessions. A restore also has none while it fetches a dump.
+        r#"SELECT format('database %I is the partial copy of a restore, and has no session', datname) AS subject,
+                format('If no pgctl restore into this server is in progress, run "DROP DATABASE %I".', datname) AS hint
+         FROM pg_database d
+         WHERE datname ~ '^pgctl_restore_[0-9]+$' AND NOT pg_is_in_recovery()
+           AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.datname = d.datname)"#,
+    ),
     host(finding::SAVED_FIREWALL.id, Severity::Warning, saved_firewall::saved_tables),
     host(finding::FIREWALL_UNREADABLE.id, Severity::Note, saved_firewall::unreadable_files),
     database(

@@ -20,6 +20,8 @@ entries! {
     INVALID_INDEX = "invalid-index", [Command];
     /// A transaction has been open for an hour, or idle for 10 minutes.
     OLD_TRANSACTION = "old-transaction", [Command], "has an old transaction";
+    /// The new database of a [restore with `--clean`](restore.md#replace-a-database) has no session.
+    PARTIAL_RESTORE = "partial-restore", [Command];
     /// A prepared transaction is over 10 minutes old.
     PREPARED = "prepared", [Command], "has an old prepared transaction";
     /// The data directory is a [restored copy](restore.md#what-a-copy-does-not-run), in which a subscription or scheduled jobs are turned off.

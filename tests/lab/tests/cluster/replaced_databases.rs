@@ -4,8 +4,11 @@ use crate::archive::{create_repository_dir, wait_until_archived};
 use crate::cli_helpers::{json, run_pgctl};
 use crate::fixture::start_with_goods;
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, Lab, sql};
+use lab::{Cluster, DEADLINE, Lab, sql, wait_until};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::net::SocketAddr;
+use std::os::unix::process::ExitStatusExt;
 
 const SHOP: &str = "
 CREATE TABLE orders (id int, day int, total int, PRIMARY KEY (id, day)) PARTITION BY RANGE (day);
@@ -19,6 +22,45 @@ ALTER DATABASE shop SET temp_tablespaces = '';
 ALTER ROLE app IN DATABASE shop SET search_path = public, \"$user\";
 REVOKE CONNECT ON DATABASE shop FROM PUBLIC;
 COMMENT ON DATABASE shop IS 'it''s ours'";
+
+/// A load stalls at this view while the role `stall` exists.
+const STALLING_VIEW: &str = "CREATE MATERIALIZED VIEW stalling AS \
+    SELECT CASE WHEN to_regrole('stall') IS NOT NULL THEN pg_sleep(600) IS NULL END AS stalled";
+
+/// Runs `pgctl` with the signal handling of the `env` option `handling`, and sends `signals` once its load has stalled.
+/// Returns the signal that terminated it.
+async fn interrupt(
+    cluster: &Cluster,
+    server: SocketAddr,
+    handling: &str,
+    args: &[&str],
+    signals: &[Signal],
+) -> Result<Signal> {
+    let mut command = tokio::process::Command::new("env");
+    command.args(["--default-signal", handling]);
+    let pgctl = cluster.pgctl_command()?;
+    command.envs(pgctl.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    command.arg(pgctl.get_program()).args(args);
+    let mut child = command
+        .stdin(std::process::Stdio::null())
+        .kill_on_drop(true)
+        .spawn()?;
+    let stalled =
+        "SELECT count(*) FROM pg_stat_activity WHERE datname LIKE 'pgctl%' AND wait_event = 'PgSleep'";
+    wait_until("the load stalls", DEADLINE, || async {
+        ensure!(sql::value(server, stalled).await? == "1", "no session sleeps");
+        Ok(())
+    })
+    .await?;
+    let pid = Pid::from_raw(child.id().context("pgctl has exited")?.cast_signed());
+    for signal in signals {
+        kill(pid, *signal)?;
+    }
+    let status = tokio::time::timeout(DEADLINE, child.wait()).await??;
+    Ok(Signal::try_from(
+        status.signal().with_context(|| status.to_string())?,
+    )?)
+}
 
 /// The rows, tables and properties of the database.
 async fn state(server: SocketAddr) -> Result<String> {
@@ -40,6 +82,7 @@ async fn a_database_goes_back_in_time_or_stays_as_it_was() -> Result<()> {
         "CREATE DATABASE shop OWNER app TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C' CONNECTION LIMIT 9";
     sql::query(server, create).await?;
     sql::query_in(server, "shop", SHOP).await?;
+    sql::query_in(server, "shop", STALLING_VIEW).await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;
     let dump = json(&cluster, &["dump", "create", "--database", "shop"]).await?;
     sql::query(server, "SELECT pg_create_restore_point('good')").await?;
@@ -97,6 +140,26 @@ async fn a_database_goes_back_in_time_or_stays_as_it_was() -> Result<()> {
         assert_eq!(state(server).await?, good, "{command:?}");
         assert_eq!(sql::value(server, others).await?, "0");
     }
+
+    // A signal removes the partial copy. An ignored one, as under `nohup`, has no effect.
+    sql::query(server, "CREATE ROLE stall").await?;
+    for (handling, command, signals) in [
+        ("--default-signal", &from_dump, vec![Signal::SIGINT]),
+        ("--default-signal", &in_parallel, vec![Signal::SIGHUP]),
+        (
+            "--ignore-signal=HUP",
+            &from_dump,
+            vec![Signal::SIGTERM, Signal::SIGHUP],
+        ),
+    ] {
+        assert_eq!(
+            interrupt(&cluster, server, handling, command, &signals).await?,
+            signals[0]
+        );
+        assert_eq!(sql::value(server, others).await?, "0", "{signals:?}");
+        assert_eq!(state(server).await?, good, "{signals:?}");
+    }
+    sql::query(server, "DROP ROLE stall").await?;
 
     // A later table is not lost, and an open session does not prevent the exchange.
     let later = "CREATE TABLE notes (id int, day int, FOREIGN KEY (id, day) REFERENCES orders); INSERT INTO notes VALUES (1, 1)";
