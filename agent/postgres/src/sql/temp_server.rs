@@ -12,6 +12,7 @@ use pg_client::settings::OF_USER;
 use pg_temp_server::{PORT, Purpose, TempServer};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,6 +46,19 @@ pub(crate) async fn create(instance: &Instance, dir: PathBuf) -> Result<TempServ
         .await
 }
 
+/// Shuts `server` down if it is running, and starts `postgres`. The `limit` keeps a hung server from blocking later
+/// plans.
+async fn restart_within(limit: Duration, server: &mut TempServer, postgres: Command) -> Result<(), PgError> {
+    let too_slow = |action: &'static str, what: &str| {
+        PgError::unexpected(action, format!("{what} after {} s", limit.as_secs()))
+    };
+    let stopped = tokio::time::timeout(limit, server.shut_down()).await;
+    stopped.map_err(|_| too_slow("stop the temporary server", "it is still running"))??;
+    let started = tokio::time::timeout(limit, server.start(postgres)).await;
+    started.map_err(|_| too_slow("start the temporary server", "it accepts no connections"))??;
+    Ok(())
+}
+
 impl TrialServer {
     pub(crate) fn new(instance: &Instance, server: TempServer, bin_dir: &Path) -> TrialServer {
         TrialServer {
@@ -58,19 +72,9 @@ impl TrialServer {
 
     /// Starts or restarts the server with the `arguments` of `postgres`.
     pub async fn start(&mut self, arguments: &[&str]) -> Result<(), PgError> {
-        self.server.shut_down().await?;
         let mut postgres = self.instance.programs().postgres(&self.bin_dir);
         postgres.args(arguments);
-        match tokio::time::timeout(DUMP_STALL_TIMEOUT, self.server.start(postgres)).await {
-            Ok(started) => Ok(started?),
-            Err(_) => Err(PgError::unexpected(
-                "start the temporary server",
-                format!(
-                    "it accepts no connections after {} s",
-                    DUMP_STALL_TIMEOUT.as_secs()
-                ),
-            )),
-        }
+        restart_within(DUMP_STALL_TIMEOUT, &mut self.server, postgres).await
     }
 
     fn programs(&self) -> ClientPrograms<'_> {
@@ -217,5 +221,39 @@ impl ScratchServer for TrialServer {
             let session = Session::open(&target, "the temporary server".to_owned(), SQL_TIMEOUT).await;
             Ok(Box::new(session.map_err(|error| login_sql_error(&error))?) as Box<dyn SqlSession>)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_hung_server_fails_its_start_and_its_restart() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let mut server = TempServer::in_dir(dir.path());
+        // The script never accepts connections, and ignores a fast shutdown once it has created the data directory.
+        let hung = || {
+            let script = r#"trap '' INT; trap exit QUIT; mkdir "$2"; while sleep 0.1; do :; done"#;
+            let mut command = Command::new("sh");
+            command.args(["-c", script, "postgres"]);
+            command
+        };
+        let limit = Duration::from_millis(100);
+        for expected in ["start the temporary server", "stop the temporary server"] {
+            let attempt = async {
+                let result = restart_within(limit, &mut server, hung()).await;
+                while !server.data_dir().exists() {
+                    tokio::time::sleep(limit).await;
+                }
+                result
+            };
+            let result = tokio::time::timeout(Duration::from_secs(60), attempt).await;
+            let result = result.expect("the attempt should end");
+            assert!(
+                matches!(&result, Err(PgError::Sql { action, .. }) if *action == expected),
+                "{expected}: {result:?}"
+            );
+        }
     }
 }
