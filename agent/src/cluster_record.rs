@@ -1,7 +1,7 @@
 //! Builds the cluster record for the repositories and for `pgctl join`, and imports the state of a rebuilt cluster.
 
 use agent_archive::RecordSource;
-use agent_config::NodeConfig;
+use agent_config::{Loaded, NodeConfig};
 use agent_core::cluster::{ClusterRecord, ClusterState, Command, InitialState};
 use agent_ports::connections::ClientIdentity;
 use agent_ports::{Consensus, ProposeError, wall_time};
@@ -79,12 +79,7 @@ pub async fn import_initial_state(
     };
     let mut initial: Box<InitialState> = serde_json::from_slice(&json).with_context(context)?;
     if initial.is_new {
-        // `[bootstrap]` takes precedence even with a default value, which the cluster state cannot tell from none.
-        let loaded = source.load()?;
-        initial
-            .state
-            .settings
-            .retain(|key, _| !loaded.is_set(&format!("bootstrap.{key}")));
+        omit_bootstrap_settings(&mut initial, &source.load()?);
     }
     let command = Command::Import {
         initial,
@@ -101,5 +96,54 @@ pub async fn import_initial_state(
             Err(error) => tracing::warn!(%error, "could not import the initial state; retrying"),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Removes the settings that `[bootstrap]` has. It takes precedence even with a default value, which the cluster state
+/// cannot tell from none.
+fn omit_bootstrap_settings(initial: &mut InitialState, loaded: &Loaded) {
+    let settings = &mut initial.state.settings;
+    settings.retain(|key, _| !loaded.is_set(&format!("bootstrap.{key}")));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE_FILE: &str = r#"
+[node]
+name = "n1"
+state_dir = "/var/lib/pgctl"
+[cluster]
+name = "demo"
+members = [
+  { name = "n1", peer = "10.0.0.1:7432" },
+  { name = "n2", peer = "10.0.0.2:7432" },
+  { name = "w1", peer = "10.0.0.3:7432", witness = true },
+]
+[postgres]
+data_dir = "/var/lib/postgresql/demo"
+advertise = "10.0.0.1:5432"
+hba = ["host all all 10.0.0.0/8 scram-sha-256"]
+[bootstrap]
+backup_schedule = ""
+"#;
+
+    #[test]
+    fn a_default_value_in_bootstrap_overrides_the_schedule_of_init() {
+        let loaded = agent_config::parse("node.toml", NODE_FILE, []).expect("a valid file");
+        assert_eq!(loaded.config.bootstrap, agent_core::cluster::Settings::default());
+        let mut initial = InitialState::default();
+        for key in ["backup_schedule", "verify_schedule"] {
+            initial
+                .state
+                .settings
+                .insert(key.to_owned(), "0 2 * * *".to_owned());
+        }
+        omit_bootstrap_settings(&mut initial, &loaded);
+        assert_eq!(
+            Vec::from_iter(initial.state.settings.into_keys()),
+            ["verify_schedule"]
+        );
     }
 }

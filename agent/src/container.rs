@@ -63,6 +63,7 @@ pub fn supervise(config: &NodeConfig, is_valid: impl FnOnce() -> bool) -> io::Re
 /// Starts the agent, forwards the blocked `signals` to it, and restarts it when it exits.
 fn restart_until_stopped(signals: &SigSet) -> io::Result<u8> {
     let mut supervisor = Supervisor {
+        start,
         agent: start()?,
         started: Instant::now(),
         failed_starts: 0,
@@ -85,25 +86,38 @@ enum AgentExit {
     MissedShutdown,
 }
 
+impl AgentExit {
+    /// Returns `None` unless `status` is an exit of `agent`.
+    fn of(agent: Pid, status: WaitStatus) -> Option<AgentExit> {
+        match status {
+            WaitStatus::Exited(pid, code) if pid == agent => {
+                Some(AgentExit::Code(u8::try_from(code).unwrap_or(1)))
+            }
+            WaitStatus::Signaled(pid, SHUTDOWN, _) if pid == agent => Some(AgentExit::MissedShutdown),
+            WaitStatus::Signaled(pid, ..) if pid == agent => Some(AgentExit::Code(1)),
+            _ => None,
+        }
+    }
+}
+
 /// Reaps the children that have exited. Returns early with the exit of `agent`, which is the only one that matters.
 fn reap_children(agent: Pid) -> io::Result<Option<AgentExit>> {
     loop {
-        let exit = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-            Ok(WaitStatus::Exited(pid, code)) if pid == agent => {
-                AgentExit::Code(u8::try_from(code).unwrap_or(1))
-            }
-            Ok(WaitStatus::Signaled(pid, SHUTDOWN, _)) if pid == agent => AgentExit::MissedShutdown,
-            Ok(WaitStatus::Signaled(pid, ..)) if pid == agent => AgentExit::Code(1),
+        let status = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
             Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => return Ok(None),
-            Ok(_) => continue,
+            Ok(status) => status,
             Err(error) => return Err(error.into()),
         };
-        return Ok(Some(exit));
+        if let Some(exit) = AgentExit::of(agent, status) {
+            return Ok(Some(exit));
+        }
     }
 }
 
 /// The running agent, and what is needed to decide on its next restart.
 struct Supervisor {
+    /// Starts another agent.
+    start: fn() -> io::Result<Pid>,
     agent: Pid,
     started: Instant,
     /// The number of consecutive failed starts.
@@ -131,7 +145,7 @@ impl Supervisor {
     fn restart_after(&mut self, exit: AgentExit) -> io::Result<ControlFlow<u8>> {
         let code = match exit {
             AgentExit::MissedShutdown if self.failed_starts < MAX_FAILED_STARTS => {
-                self.agent = start()?;
+                self.agent = (self.start)()?;
                 self.failed_starts += 1;
                 return Ok(ControlFlow::Continue(()));
             }
@@ -148,7 +162,7 @@ impl Supervisor {
             return Ok(ControlFlow::Break(code));
         }
         std::thread::sleep(RESTART_AFTER);
-        self.agent = start()?;
+        self.agent = (self.start)()?;
         self.started = Instant::now();
         Ok(ControlFlow::Continue(()))
     }
@@ -163,4 +177,54 @@ fn start() -> io::Result<Pid> {
     unsafe { command.pre_exec(|| Ok(SigSet::empty().thread_set_mask()?)) };
     let child = command.spawn()?;
     Ok(Pid::from_raw(child.id().cast_signed()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::signal::unix::{SignalKind, signal};
+
+    /// Starts a process that, like a starting agent, has no handler for [`SHUTDOWN`].
+    fn start_without_handler() -> io::Result<Pid> {
+        let child = Command::new("sleep").arg("60").spawn()?;
+        Ok(Pid::from_raw(child.id().cast_signed()))
+    }
+
+    fn wait_for_exit(agent: Pid) -> AgentExit {
+        let status = waitpid(agent, None).expect("a child process");
+        AgentExit::of(agent, status).expect("an exit")
+    }
+
+    #[tokio::test]
+    async fn a_stop_request_that_a_starting_agent_misses_is_repeated() -> io::Result<()> {
+        let mut alarms = signal(SignalKind::alarm())?;
+        let first = start_without_handler()?;
+        let mut supervisor = Supervisor {
+            start: start_without_handler,
+            agent: first,
+            started: Instant::now(),
+            failed_starts: 0,
+            is_stopping: false,
+        };
+        supervisor.forward(Signal::SIGTERM);
+        assert_eq!(
+            supervisor.restart_after(wait_for_exit(first))?,
+            ControlFlow::Continue(())
+        );
+        assert_ne!(supervisor.agent, first);
+
+        let alarm = tokio::time::timeout(Duration::from_secs(30), alarms.recv()).await;
+        supervisor.forward(Signal::SIGALRM);
+        assert!(alarm.is_ok(), "no alarm has repeated the request");
+        assert!(matches!(
+            wait_for_exit(supervisor.agent),
+            AgentExit::MissedShutdown
+        ));
+        // An agent that has handled the request is not started again.
+        assert_eq!(
+            supervisor.restart_after(AgentExit::Code(0))?,
+            ControlFlow::Break(0)
+        );
+        Ok(())
+    }
 }

@@ -296,6 +296,18 @@ mod tests {
         assert_eq!(table.lines().count(), 2, "{table}");
     }
 
+    #[test]
+    fn optional_columns_are_omitted_in_order_until_the_table_fits() {
+        let (headings, optional) = (["ID", "FIRST", "SECOND", "NOTE"], ["SECOND", "FIRST"]);
+        let row = ["a", "b", "c", "d"].map(|letter| letter.repeat(30));
+        for (width, expected) in [(200, "abcd"), (100, "abd"), (60, "ad"), (10, "ad")] {
+            let (text, omitted) = fit(&headings, &optional, vec![row.to_vec()], width);
+            let shown = String::from_iter("abcd".chars().filter(|letter| text.contains(*letter)));
+            assert_eq!(shown, expected, "{width}:\n{text}");
+            assert_eq!(omitted, &optional[..headings.len() - expected.len()]);
+        }
+    }
+
     proptest! {
         #[test]
         fn output_contains_no_terminal_control_characters(text in mangled::any_text(0..60)) {

@@ -315,6 +315,39 @@ mod tests {
         assert!(wan.contains("fastinter 500ms fall 18 ") && !wan.contains("connect 150ms"));
     }
 
+    /// Returns the lines of an HAProxy section that decide which server is the primary.
+    fn routing_rules(config: &str, section: &str) -> Vec<String> {
+        let lines = config.lines().skip_while(|line| *line != section).skip(1);
+        let keywords = [
+            "use-server ",
+            "http-check ",
+            "http-request ",
+            "stick-table ",
+            "acl ",
+        ];
+        lines
+            .take_while(|line| line.is_empty() || line.starts_with(' '))
+            .map(|line| line.trim().replace("\"abns@pgctl-${.FILE}\"", "abns@pgctl"))
+            .filter(|line| keywords.iter().any(|keyword| line.starts_with(keyword)))
+            .collect()
+    }
+
+    #[test]
+    fn container_proxies_end_sessions_like_the_shipped_configuration() {
+        for config in [
+            include_str!("../../../deploy/compose/haproxy.cfg"),
+            include_str!("../../../deploy/helm/pgctl/templates/_helpers.tpl"),
+        ] {
+            for section in ["backend primary", "backend agents", "frontend roles"] {
+                let expected = routing_rules(HAPROXY, section);
+                assert!(!expected.is_empty(), "{section}");
+                assert_eq!(routing_rules(config, section), expected, "{section}");
+            }
+            let quick_check = " inter 50ms fall 2 rise 1 on-marked-down shutdown-sessions\n";
+            assert!(HAPROXY.contains(quick_check) && config.contains(quick_check));
+        }
+    }
+
     #[test]
     fn haproxy_config_uses_cluster_addresses() {
         let member = |name: &str, ip: &str| Member {

@@ -4,7 +4,7 @@ use crate::agent::*;
 use repository::{Dump, DumpWriter, IncarnationKey, Repository, RepositoryConfig};
 use std::fs;
 use std::path::Path;
-use std::process::Output;
+use std::process::{Command, Output};
 
 const DUMP: &str = "by-hand-shop-0";
 const ROWS: &[u8] = b"a database and its rows";
@@ -124,4 +124,29 @@ fn emptied_repository_is_reinitialized_and_refilled() {
         fs::read(&restored).expect("could not read the restored dump"),
         ROWS
     );
+}
+
+#[test]
+fn the_agents_variables_override_an_existing_node_file() {
+    let dir = tempfile::tempdir().expect("could not create a directory");
+    let [near, far, file] = ["near", "far", "node.toml"].map(|name| dir.path().join(name));
+    write_dump([&near, &far]);
+    let entries =
+        format!("[cluster]\nname = \"demo\"\n[[archive.repositories]]\nname = \"near\"\npath = {near:?}\n");
+    fs::write(&file, entries).expect("could not write the file");
+    let list = |cluster_name: Option<&str>| {
+        Command::new(env!("CARGO_BIN_EXE_pgctl"))
+            .args(["backup", "list", "--config"])
+            .arg(&file)
+            .env_clear()
+            .env("PGCTL_ENDPOINT", unused_address().to_string())
+            .envs(cluster_name.map(|name| ("PGCTL_CLUSTER__NAME", name)))
+            .output()
+            .expect("could not run pgctl")
+    };
+    let own = list(None);
+    assert_eq!(code(&own), 0, "{}", err(&own));
+    let other = list(Some("other"));
+    assert_eq!(code(&other), 1, "{}", err(&other));
+    assert!(err(&other).contains("cluster \"other\""), "{}", err(&other));
 }

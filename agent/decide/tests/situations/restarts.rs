@@ -11,8 +11,11 @@
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, healthy_holder, node_view, primary, report, request, serving, standby,
 };
-use agent_core::cluster::{ClusterState, Command, FEATURE_LEVEL, RestartCommand, SwitchoverPhase, SyncMode};
+use agent_core::cluster::{
+    ClusterState, Command, FEATURE_LEVEL, RestartCommand, SwitchoverOutcome, SwitchoverPhase, SyncMode,
+};
 use agent_core::ids::{Epoch, NodeId};
+use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer};
 use agent_core::time::WallTime;
 use agent_core::view::{NodeReport, RestartReport};
 use agent_decide::cluster::{ClusterAction, CoordinatorView, decide};
@@ -340,5 +343,58 @@ fn a_delayed_standby_is_back_before_it_streams() {
             expected,
             "{delay}"
         );
+    }
+}
+
+#[test]
+fn a_restarted_standby_that_cannot_stream_is_not_listed_as_not_restarted() {
+    let mut state = restart_requested(&[N2, N3], false, None);
+    state.level = FEATURE_LEVEL;
+    apply_restart(&mut state, RestartCommand::Begin { node: N2 });
+    let mut node_reports = reports(&BOTH_STANDBYS);
+    node_reports[1] = healthy_holder(N2, 1, standby(at(2, 300), false));
+    node_reports[1].restarted = Some(RestartReport {
+        request: request("order"),
+        held: None,
+        killed: false,
+        failure: None,
+    });
+    node_reports[1].pg.as_mut().expect("a server").not_streaming = Some(StreamingDiagnosis {
+        answer: Some(UpstreamAnswer::Unreachable {
+            why: "no route to host".to_owned(),
+        }),
+        ..StreamingDiagnosis::default()
+    });
+    let mut view = coordinator_view(N1, &state, node_reports);
+    // The time for reconnecting is over.
+    view.wall = WallTime(60_000);
+    let end = next_restart_command(&view).expect("the restart should end");
+    apply_restart(&mut state, end);
+    let message = state.last_restart.expect("an outcome").message;
+    assert!(
+        message.contains("\"n2\" was restarted") && message.ends_with("not restarted: n3"),
+        "{message}"
+    );
+}
+
+#[test]
+fn a_failed_restart_quotes_its_switchover_only_if_that_has_failed() {
+    const MESSAGE: &str = "the outcome of the switchover";
+    for succeeded in [false, true] {
+        let mut state = restart_requested(&[N1], false, None);
+        apply_restart(&mut state, RestartCommand::Begin { node: N1 });
+        // The switchover has ended, but n1 is the primary.
+        state.last_switchover = Some(SwitchoverOutcome {
+            request: state.restart.as_ref().expect("a restart").switchover_request_id(),
+            from: N1,
+            to: N2,
+            succeeded,
+            message: MESSAGE.to_owned(),
+        });
+        let view = coordinator_view(N2, &state, reports(&BOTH_STANDBYS));
+        let Some(RestartCommand::End { why }) = next_restart_command(&view) else {
+            panic!("the restart did not end");
+        };
+        assert_eq!(why.contains(MESSAGE), !succeeded, "{why}");
     }
 }

@@ -13,6 +13,7 @@ mod bodies;
 mod fixture;
 mod interruptions;
 mod limits;
+mod problems;
 
 use crate::*;
 use agent_core::cluster::Pause;

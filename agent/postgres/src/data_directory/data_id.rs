@@ -218,6 +218,15 @@ mod tests {
         assert_eq!(read(dir.path()), DataIdentity::default());
     }
 
+    /// The event `promoted-outside-pgctl` is recorded for each new mark.
+    #[test]
+    fn only_the_first_mark_of_a_divergence_is_new() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        ensure(dir.path()).expect("written");
+        assert!(mark_diverged(dir.path(), "pg_promote").expect("written"));
+        assert!(!mark_diverged(dir.path(), "another timeline").expect("written"));
+    }
+
     #[test]
     fn damaged_file_counts_as_missing() {
         let dir = tempfile::tempdir().expect("a temporary directory");

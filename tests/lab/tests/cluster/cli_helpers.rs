@@ -3,6 +3,8 @@
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, wait_until};
 use serde_json::Value;
+use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
 /// The result of one `pgctl` command.
@@ -132,4 +134,20 @@ pub async fn wait_for_problem(cluster: &Cluster, id: &str, expected: bool) -> Re
         },
     )
     .await
+}
+
+/// Runs `pgctl` with the shell words `command` on a terminal of 80 columns, and returns what that shows.
+pub async fn on_small_terminal(cluster: &Cluster, command: &str) -> Result<String> {
+    let pgctl = cluster.pgctl_command()?;
+    let line = format!(
+        "stty cols 80 rows 24; {:?} {command}",
+        Path::new(pgctl.get_program())
+    );
+    let mut script = tokio::process::Command::new("script");
+    script.args(["-qec", &line, "/dev/null"]).stdin(Stdio::null());
+    script.envs(pgctl.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let output = script.output().await?;
+    let shown = String::from_utf8_lossy(&output.stdout).replace('\r', "");
+    ensure!(output.status.success(), "pgctl {command}: {shown}");
+    Ok(shown)
 }

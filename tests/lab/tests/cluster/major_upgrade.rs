@@ -156,7 +156,13 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
         "the old and the new cluster differ"
     );
     // Finishing removes the upgrade's objects and unfreezes the schema.
-    fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;
+    let finished = fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;
+    let is_replaced =
+        |name: &String| finished.contains(&format!(" {} && ", fixture.cluster.config_path(name)));
+    ensure!(
+        fixture.cluster.names().iter().any(is_replaced),
+        "the hint should name the agent's own configuration file: {finished}"
+    );
     let leftovers = "SELECT 'slot', slot_name::text FROM pg_replication_slots WHERE slot_type = 'logical'
         UNION ALL SELECT 'publication', pubname FROM pg_publication
         UNION ALL SELECT 'event trigger', evtname FROM pg_event_trigger

@@ -8,7 +8,7 @@
 //! The queue limit, `wal_queue_max_bytes`, bounds the WAL that waits for archiving. Beyond it the oldest segments are
 //! discarded, which leaves a gap in the failing repository.
 use crate::archive::{create_repository_dir, newest_segment, wait_until_archived};
-use crate::cli_helpers::events;
+use crate::cli_helpers::{events, on_small_terminal};
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, start_with_goods};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
@@ -204,6 +204,21 @@ async fn backup_with_discarded_wal_fails_and_is_retaken() -> Result<()> {
         listed[0]["state"] != "complete",
         "the first backup should be incomplete: {listed:?}"
     );
+    // The tables fit a small terminal. Only their headings are measured, because a last column can be free text.
+    let list = format!("backup list --repository far --config {config}");
+    for (command, heading) in [
+        (list.as_str(), "BACKUP "),
+        ("wal status", "NODE "),
+        ("backup schedule show", "JOB "),
+        ("backup schedule show", "ENDED "),
+    ] {
+        let shown = on_small_terminal(&cluster, command).await?;
+        let headings = shown.lines().find(|line| line.starts_with(heading));
+        ensure!(
+            headings.is_some_and(|line| line.len() <= 80),
+            "{command}:\n{shown}"
+        );
+    }
     Ok(())
 }
 

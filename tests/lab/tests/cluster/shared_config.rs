@@ -92,6 +92,23 @@ async fn join_copies_keys_and_files_and_status_names_a_later_difference() -> Res
     shell(cluster.node("n1"), &format!(": >{auto_conf:?}"))?;
     wait_for_problems(&cluster, &[]).await?;
 
+    // An edit of `postgresql.conf` is a difference until every data node has it.
+    let edit = |name: &str| {
+        let conf = cluster.node(name).data_dir()?.join("postgresql.conf");
+        shell(
+            cluster.node(name),
+            &format!("echo 'geqo_threshold = 13' >>{conf:?}"),
+        )
+    };
+    edit("n1")?;
+    let problems = wait_for_problems(&cluster, &["configuration-differs"]).await?;
+    ensure!(
+        problems.contains("postgres.parameters.geqo_threshold"),
+        "{problems}"
+    );
+    edit("n2")?;
+    wait_for_problems(&cluster, &[]).await?;
+
     // A file-level copy has the same ID, but not the primary's later writes.
     shell(
         cluster.node("n1"),

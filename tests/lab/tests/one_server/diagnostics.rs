@@ -13,8 +13,8 @@ fn pgctl(args: &[&str]) -> Result<Output> {
     output.with_context(|| format!("cannot run pgctl {}", args.join(" ")))
 }
 
-/// Runs a command against the server and returns the IDs of its findings. Fails if any check could not run.
-fn finding_ids(command: &str, server: &PlainServer) -> Result<BTreeSet<String>> {
+/// Runs a command against the server and returns its findings. Fails if any check could not run.
+fn findings(command: &str, server: &PlainServer) -> Result<Vec<Value>> {
     let conninfo = format!(
         "host={} port={} user=postgres",
         server.address.ip(),
@@ -25,7 +25,11 @@ fn finding_ids(command: &str, server: &PlainServer) -> Result<BTreeSet<String>> 
     let report: Value = serde_json::from_slice(&output.stdout).with_context(|| stderr.into_owned())?;
     // `unanswered` is the released name for the checks that could not run.
     ensure!(report["unanswered"] == Value::Array(Vec::new()), "{report:#}");
-    let findings = report["findings"].as_array().context("a list")?;
+    report["findings"].as_array().cloned().context("a list")
+}
+
+fn finding_ids(command: &str, server: &PlainServer) -> Result<BTreeSet<String>> {
+    let findings = findings(command, server)?;
     let ids = findings.iter().filter_map(|finding| finding["id"].as_str());
     Ok(ids.map(str::to_owned).collect())
 }
@@ -93,6 +97,8 @@ async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
         "GRANT CREATE ON SCHEMA public TO PUBLIC",
         "CREATE EXTENSION dblink",
         "CREATE SEQUENCE s AS smallint; SELECT setval('s', 32000)",
+        "CREATE SEQUENCE capped AS integer MAXVALUE 100; SELECT setval('capped', 90)",
+        "CREATE SEQUENCE widest AS bigint; SELECT setval('widest', 9000000000000000000)",
         "CREATE TABLE t WITH (autovacuum_enabled = off) AS SELECT 1 AS a FROM generate_series(1, 200000); UPDATE t SET a = 1",
         "ALTER SYSTEM SET autovacuum = off",
         "ALTER SYSTEM SET max_connections = 50",
@@ -138,6 +144,23 @@ async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
         "restart-pending",
     ] {
         ensure!(after.contains(expected), "{expected}: {after:?}");
+    }
+    // A wider type helps neither a sequence with a deliberate limit nor a `bigint`. `mend` is the hint's released name.
+    let found = findings("doctor", &server)?;
+    for (sequence, expected) in [
+        ("public.s ", "AS bigint NO MAXVALUE"),
+        ("public.capped ", "MAXVALUE is set to 100"),
+        ("public.widest ", "No larger type"),
+    ] {
+        let has = |finding: &Value, field: &str, text: &str| {
+            finding[field].as_str().is_some_and(|it| it.contains(text))
+        };
+        ensure!(
+            found
+                .iter()
+                .any(|it| has(it, "evidence", sequence) && has(it, "mend", expected)),
+            "{sequence}: {found:?}"
+        );
     }
 
     // `pgctl ping` has the exit codes of `pg_isready`.

@@ -48,21 +48,23 @@ impl std::fmt::Display for Difference {
     }
 }
 
+/// Returns whether a reload of `conf` waits for the new value of the setting `name`.
+fn needs_confirmation(name: &str, conf: &ServerConf) -> bool {
+    // `synchronized_standby_slots` is awaited only before a promotion. Some minor versions reject the name of a
+    // missing slot, which must not keep a primary from changing its synchronous set.
+    let precedes_promotion =
+        !conf.synchronous_slots.is_empty() && conf.synchronous_standby_names == SyncRule::unsatisfiable();
+    DYNAMIC_PARAMETERS.contains(&name) || (precedes_promotion && name == "synchronized_standby_slots")
+}
+
 impl Reloader<'_> {
     /// Returns the settings whose values show that `conf` is in effect.
     pub(super) fn settings_to_confirm(self, conf: &ServerConf) -> Vec<ManagedSetting> {
-        // `synchronized_standby_slots` is awaited only before a promotion. Some minor versions reject the name of a
-        // missing slot, which must not keep a primary from changing its synchronous set.
-        let precedes_promotion =
-            !conf.synchronous_slots.is_empty() && conf.synchronous_standby_names == SyncRule::unsatisfiable();
         self.instance
             .config_files()
             .owned_settings(conf)
             .into_iter()
-            .filter(|setting| {
-                DYNAMIC_PARAMETERS.contains(&setting.name)
-                    || (precedes_promotion && setting.name == "synchronized_standby_slots")
-            })
+            .filter(|setting| needs_confirmation(setting.name, conf))
             .collect()
     }
 
@@ -169,5 +171,26 @@ impl Reloader<'_> {
                 cause: None,
                 answered: false,
             })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn synchronized_standby_slots_is_confirmed_only_before_a_promotion() {
+        let is_confirmed = |rule: String, synchronous_slots: Vec<String>| {
+            let conf = ServerConf {
+                synchronous_standby_names: rule,
+                synchronous_slots,
+                ..ServerConf::standalone()
+            };
+            needs_confirmation("synchronized_standby_slots", &conf)
+        };
+        let slots = vec!["pgctl_n2".to_owned()];
+        assert!(is_confirmed(SyncRule::unsatisfiable(), slots.clone()));
+        assert!(!is_confirmed(SyncRule::unsatisfiable(), Vec::new()));
+        assert!(!is_confirmed("ANY 1 (n2)".to_owned(), slots));
     }
 }

@@ -327,3 +327,32 @@ async fn a_named_backup_must_end_before_every_kind_of_target() {
         }
     }
 }
+
+/// If recovery stops before its target timeline begins, PostgreSQL writes an invalid timeline history.
+#[tokio::test]
+async fn a_named_backup_follows_only_the_timeline_of_its_target() {
+    let fixture = fixture();
+    let read = |segment: Segment| {
+        let content = fixture.wal.get(&segment).cloned();
+        async move { Ok(content) }.boxed()
+    };
+    for (target, timeline) in [
+        (RecoveryTarget::Xid(104), 1),
+        (RecoveryTarget::Name("in 4".to_owned()), 1),
+        (RecoveryTarget::Name("in 7".to_owned()), 2),
+    ] {
+        let request = RestoreRequest {
+            target: &target,
+            exclusive: false,
+            backup: Some("old"),
+            timeline: None,
+        };
+        let plan = plan_reading(&read, &fixture.backups, &fixture.inventory, &request, &|_| ()).await;
+        let plan = plan.expect("planning should succeed");
+        assert_eq!(
+            (plan.backup.as_str(), plan.timeline),
+            ("old", TimelineId(timeline)),
+            "{target:?}"
+        );
+    }
+}
