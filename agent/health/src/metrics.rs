@@ -439,6 +439,7 @@ fn epochs(page: &mut MetricsPage, state: &ClusterState) {
         (Cause::PledgeRepair, "pledge-repair"),
         (Cause::Restore, "restore"),
         (Cause::Recovery, "recovery"),
+        (Cause::Start, "start"),
     ];
     let epochs_by_cause = causes.map(|(cause, name)| {
         let epochs = state

@@ -23,7 +23,7 @@ impl From<&EpochRecord> for Promotion {
         Promotion {
             timeline: record.timeline.0,
             at: record.granted_at,
-            clean_switchover: record.cause == Cause::Switchover
+            clean_switchover: matches!(record.cause, Cause::Switchover | Cause::Start)
                 && EpochRecord::continues_clean_shutdown(&record.why, record.position.map(|it| it.lsn)),
             lossy: record.may_have_lost_bytes.is_some()
                 || matches!(record.cause, Cause::Restore | Cause::Recovery),
@@ -37,7 +37,7 @@ impl From<&wire::EpochRecord> for Promotion {
         Promotion {
             timeline: record.timeline,
             at: WallTime(record.granted_at_unix_ms),
-            clean_switchover: cause == Some(Cause::Switchover)
+            clean_switchover: matches!(cause, Some(Cause::Switchover | Cause::Start))
                 && EpochRecord::continues_clean_shutdown(
                     &record.why,
                     record.lsn.as_ref().and_then(|it| it.parse().ok()),

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 const LEVEL_0_RELEASE: &str = include_str!("released/0b0d566.txt");
 
 /// Variants that are written only above feature level 0. The comments name the code that enforces this.
-const LATER_VARIANTS: [&str; 26] = [
+const LATER_VARIANTS: [&str; 27] = [
     // Raises the level. Proposed only when every agent has reported that it supports the new level.
     "Command::RaiseLevel",
     // From level 6 on: planning and applying it check the level.
@@ -57,6 +57,8 @@ const LATER_VARIANTS: [&str; 26] = [
     "Command::EndChange",
     // From level 6 on: `ClusterState::expiration_command` checks the level.
     "Command::ExpirePause",
+    // From level 6 on: `with_recorded_cause` in the coordinator checks the level.
+    "Cause::Start",
     // Never stored or sent: the settings hold a profile's numbers.
     "TimingProfile::LanFastest",
 ];

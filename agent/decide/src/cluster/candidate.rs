@@ -17,6 +17,7 @@ mod ranking;
 mod returning;
 mod sync_rule;
 
+pub(super) use grant::with_recorded_cause;
 pub(super) use returning::returning_primary;
 pub(super) use sync_rule::initial_sync_rule;
 

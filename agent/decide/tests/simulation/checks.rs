@@ -215,7 +215,7 @@ impl World {
                 let operator_initiated = matches!(
                     change.cause,
                     Cause::PledgeRepair | Cause::Switchover | Cause::ManualFailover | Cause::Restore
-                );
+                ) || (change.cause == Cause::Start && before.switchover.is_some());
                 if before.promotion_pause().is_some() && !operator_initiated {
                     self.violation("a paused cluster changes its primary automatically");
                 }

@@ -390,6 +390,9 @@ pub enum Cause {
     Restore,
     /// An operator continued after a lost majority. This epoch has no primary. Requires feature level 4.
     Recovery,
+    /// The last primary starts again after a deliberate stop of the whole cluster, during a pause or for an in-place
+    /// restore that was aborted. Requires feature level 6.
+    Start,
 }
 
 crate::wire_names::wire_names!(Cause {
@@ -402,6 +405,7 @@ crate::wire_names::wire_names!(Cause {
     PledgeRepair => "pledge-repair",
     Restore => "restore",
     Recovery => "recovery",
+    Start => "start",
 });
 
 /// A node's confirmation that it has durably pledged to the requested epoch.

@@ -60,6 +60,7 @@ impl ClusterState {
             | Cause::Failover
             | Cause::Switchover
             | Cause::ManualFailover
+            | Cause::Start
             | Cause::Renewal => (self.marks_timelines() && can_copy_mark).then_some(TimelineMark {
                 epoch: self.epoch.next(),
                 at: change.at,

@@ -5,7 +5,7 @@
 //! reported their WAL positions in a `Release`. A `ReleaseRound` collects those for one failover. The *promotion gate*
 //! is the set of safety checks that a grant must pass.
 
-use super::returning::{follows_aborted_restore, returning_primary};
+use super::returning::{ends_aborted_restore, returning_primary};
 use super::sync_rule::initial_sync_rule;
 use super::{
     current_manual_failover, current_receipt, current_switchover_target, passes_gate, position_is_valid,
@@ -15,6 +15,9 @@ use agent_core::cluster::{Cause, EpochChange, EpochRecord, Release, SyncMode, UN
 use agent_core::ids::NodeId;
 use pg_formats::Position;
 use std::collections::BTreeMap;
+
+/// The feature level from which the history stores `Cause::Start`.
+const START_CAUSE_LEVEL: u64 = 6;
 
 /// Builds the grant for `to`, with the positions in `released` as its proof.
 pub(super) fn build_grant(
@@ -37,8 +40,8 @@ pub(super) fn build_grant(
         at: view.wall,
         decided: None,
     };
-    // Like a restart of the primary, the start of a stopped cluster is a switchover to the same node.
-    if view.memory.was_stopped && cause == Cause::Failover && returning_primary(view) == Some(to) {
+    // Like a restart of the primary, the start of a stopped cluster is checked as a switchover to the same node.
+    if cause == Cause::Failover && starts_stopped_cluster(view, to) {
         change.cause = Cause::Switchover;
         change.why = format!(
             "{} {}, with the whole cluster",
@@ -46,11 +49,29 @@ pub(super) fn build_grant(
             EpochRecord::CLEAN_SHUTDOWN_MARKER
         );
     }
-    if follows_aborted_restore(view) && view.state.holder == Some(to) {
+    if ends_aborted_restore(view, to) {
         change.why = format!("{why}, for a restore that was aborted");
     }
     change.may_lose_bytes = permitted_loss(view, round, &change);
     change
+}
+
+/// Gives a grant that has passed the promotion gate the cause with which it is stored. The gate checks the return of a
+/// deliberately stopped primary as a switchover or a failover, and older agents can store it only as such.
+pub(in crate::cluster) fn with_recorded_cause(
+    view: &CoordinatorView<'_>,
+    mut change: EpochChange,
+) -> EpochChange {
+    let is_start = requested_cause(view, change.to) == Cause::Failover
+        && (starts_stopped_cluster(view, change.to) || ends_aborted_restore(view, change.to));
+    if is_start && view.state.level >= START_CAUSE_LEVEL {
+        change.cause = Cause::Start;
+    }
+    change
+}
+
+fn starts_stopped_cluster(view: &CoordinatorView<'_>, to: NodeId) -> bool {
+    view.memory.was_stopped && returning_primary(view) == Some(to)
 }
 
 fn requested_cause(view: &CoordinatorView<'_>, to: NodeId) -> Cause {

@@ -11,6 +11,7 @@
 
 use crate::cluster::{CoordinatorView, slot_keeper};
 use agent_core::ids::NodeId;
+use agent_core::time::WallTime;
 
 /// How long the former primary is waited for when it was stopped on purpose, in milliseconds.
 const RETURN_TIMEOUT_MS: u64 = 15_000;
@@ -53,9 +54,20 @@ fn may_still_wait(view: &CoordinatorView<'_>) -> bool {
 }
 
 /// Returns whether a restore has just been aborted, and no epoch was granted since.
-pub(super) fn follows_aborted_restore(view: &CoordinatorView<'_>) -> bool {
-    let latest = view.state.history.back().zip(view.state.restores.past.last());
-    latest.is_some_and(|(grant, past)| {
-        !past.committed && grant.granted_at < past.at && view.wall.0.abs_diff(past.at.0) < RETURN_TIMEOUT_MS
-    })
+fn follows_aborted_restore(view: &CoordinatorView<'_>) -> bool {
+    restore_aborted_at(view).is_some_and(|at| view.wall.0.abs_diff(at.0) < RETURN_TIMEOUT_MS)
+}
+
+/// Returns whether a grant to `to` brings back the primary that an aborted restore has stopped. An early abort leaves
+/// the primary running, so a later grant counts only after a clean shutdown.
+pub(super) fn ends_aborted_restore(view: &CoordinatorView<'_>, to: NodeId) -> bool {
+    let was_shut_down = view.memory.receipt.is_some_and(|it| it.clean_end.is_some());
+    view.state.holder == Some(to)
+        && (follows_aborted_restore(view) || (was_shut_down && restore_aborted_at(view).is_some()))
+}
+
+/// Returns when a restore was aborted, if no epoch was granted since.
+fn restore_aborted_at(view: &CoordinatorView<'_>) -> Option<WallTime> {
+    let (grant, past) = view.state.history.back().zip(view.state.restores.past.last())?;
+    (!past.committed && grant.granted_at < past.at).then_some(past.at)
 }

@@ -103,9 +103,12 @@ fn grant_or_wait(
         }
         .recheck_at(until, "continue without the missing responses");
     }
-    catch_up(Some(&change)).unwrap_or_else(|| Decision {
-        reasons: checks.clone(),
-        ..Decision::execute("grant-epoch", view.propose_grant(change, &checks))
+    catch_up(Some(&change)).unwrap_or_else(|| {
+        let change = candidate::with_recorded_cause(view, change);
+        Decision {
+            reasons: checks.clone(),
+            ..Decision::execute("grant-epoch", view.propose_grant(change, &checks))
+        }
     })
 }
 

@@ -187,5 +187,6 @@ fn describe_cause(cause: Cause) -> &'static str {
         Cause::PledgeRepair => "pledge repair",
         Cause::Restore => "restore",
         Cause::Recovery => "recovery",
+        Cause::Start => "start",
     }
 }

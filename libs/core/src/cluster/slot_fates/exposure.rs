@@ -67,6 +67,8 @@ impl ClusterState {
                 EpochRecord::continues_clean_shutdown(&grant.why, position)
                     && self.end_before(grant, previous) <= position
             }
+            // The same node continues, but its data directory may have been replaced during the stop.
+            Cause::Start => self.end_before(grant, previous) <= grant.position.map(|it| it.lsn),
             Cause::Restore | Cause::Recovery => false,
         }
     }
@@ -127,7 +129,7 @@ fn bounded_loss(grant: &EpochRecord) -> u64 {
     match (grant.may_have_lost_bytes, grant.cause) {
         (None, _) => 0,
         // `async` mode bounds the loss by a report from just before the failure. An operator may accept any loss.
-        (Some(bytes), Cause::Failover | Cause::Switchover) => bytes,
+        (Some(bytes), Cause::Failover | Cause::Switchover | Cause::Start) => bytes,
         (Some(_), _) => UNKNOWN_LOSS,
     }
 }
