@@ -17,6 +17,7 @@ use agent_decide::node::{Conf, Outcome};
 use agent_postgres::{PgError, ServerConf};
 use pg_formats::Position;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StartAs {
@@ -60,6 +61,10 @@ pub(super) async fn start_locked(
     conf: Conf,
     role: StartAs,
 ) -> Result<(), PerformError> {
+    // This can wait, so it must precede the check of the pledge.
+    if server.instance.config_files().is_isolated_seed().await && follows_production(node).await {
+        server.instance.config_files().end_isolation().await?;
+    }
     if conf.upstream.is_some() && node.must_stay_disconnected() {
         // Since the decision was made, the node has pledged to receive no more WAL from the old primary. Connecting to
         // an upstream would break that pledge.
@@ -100,6 +105,28 @@ pub(super) async fn start_locked(
         node.run_hooks(HookEvent::Restart).await;
     }
     Ok(())
+}
+
+/// Returns whether another node is the primary, and reports that it is not a restored copy. An agent that has just
+/// started waits briefly for that report.
+async fn follows_production(node: &Node) -> bool {
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    const INTERVAL: Duration = Duration::from_millis(100);
+    let begun = Instant::now();
+    loop {
+        let Some(holder) = node.consensus.state().holder.filter(|it| *it != node.id()) else {
+            return false;
+        };
+        let is_copy = {
+            let view = node.reports.view();
+            let report = view.reports.get(&holder);
+            report.and_then(|(_, report)| report.profile.as_ref()?.restored_copy)
+        };
+        if is_copy.is_some() || begun.elapsed() >= TIMEOUT {
+            return is_copy == Some(false);
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
 }
 
 /// Adds to `conf` what applies only to this start.
@@ -198,7 +225,7 @@ pub(super) fn record_control(
             instance.data_directory().record_control().await?;
             task_node.lock_state().controlled_postmaster = pid;
             // The next observation may still show outside writes. Keep this task running, so that it is not repeated.
-            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            tokio::time::sleep(Duration::from_secs(1)).await;
             Ok(())
         });
     }

@@ -259,6 +259,7 @@ impl Group for ServerGroup {
             preloaded: findings.preloaded,
             libraries: findings.libraries,
             locales: findings.locales,
+            restored_copy: findings.restored_copy,
             integrations: self.integrations.clone(),
             unreachable: node.readiness.unreachable(),
             database: node
@@ -270,6 +271,7 @@ impl Group for ServerGroup {
         };
         if let Some(primary) = known_primary {
             readiness.record(Check::Clients, clients.compare(&profile, primary));
+            readiness.record(Check::Configuration, profile.compare_isolation(primary));
             self.compare_integrations(node, &state, primary, &mut readiness);
         }
         node.readiness.set_profile(profile);

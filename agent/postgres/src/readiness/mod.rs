@@ -65,6 +65,7 @@ pub struct ServerFindings {
     pub preloaded: Vec<String>,
     pub libraries: Vec<String>,
     pub locales: Vec<String>,
+    pub restored_copy: Option<bool>,
 }
 
 /// The checks of one server, with their cached results.
@@ -208,6 +209,7 @@ impl ServerChecks {
     fn describe_server(&self, findings: &mut ServerFindings, settings: &Settings, facts: ServerFacts) {
         findings.libraries = self.catalogs.libraries();
         findings.locales = self.catalogs.locales();
+        findings.restored_copy = Some(pg_conf_files::publisher_block::is_required(&settings.values));
         // A library that the next start would not preload is being removed.
         let configured = libraries::split_list(settings.get("shared_preload_libraries").unwrap_or_default());
         findings.preloaded = facts.preloaded;

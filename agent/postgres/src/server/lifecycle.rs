@@ -156,11 +156,9 @@ impl Lifecycle<'_> {
         crate::configuration::hba_repair::restore_ownership(data_dir);
         self.instance.config_files().clean_auto_conf(conf)?;
         self.instance.config_files().remove_spent_seed()?;
-        // This file turns off subscriptions and jobs in a restored directory. A standby cluster that was seeded from
-        // one needs them, because it replaces its source when it is promoted.
-        let isolation = data_dir.join(pg_conf_files::COPY_FILE);
-        if conf.standby_cluster && isolation.exists() {
-            os_account::remove_file(&isolation).map_err(PgError::file("remove", &isolation))?;
+        // A standby cluster that was seeded from a restored directory replaces its source when it is promoted.
+        if conf.standby_cluster {
+            self.instance.config_files().remove_isolation()?;
         }
         // This comes first, so that an invalid entry is not blamed on the other settings.
         self.instance

@@ -40,9 +40,27 @@ pub struct ServerProfile {
     /// The database that the agents use, if `postgres` does not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub database: Option<String>,
+    /// Whether the server has the settings of a restored copy, which turn off subscriptions and jobs. Older agents do
+    /// not report this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restored_copy: Option<bool>,
 }
 
 impl ServerProfile {
+    /// Checks that this server would run the subscriptions and jobs that `primary` runs.
+    ///
+    /// # Errors
+    /// Fails if only this server is a restored copy.
+    pub fn compare_isolation(&self, primary: &ServerProfile) -> Verdict {
+        if self.restored_copy == Some(true) && primary.restored_copy == Some(false) {
+            return Err(Problem::failed(
+                "this node has the settings of a restored copy, and would run no subscriptions or jobs as primary",
+                "Replace its data directory with \"pgctl reinit\".",
+            ));
+        }
+        Ok(())
+    }
+
     /// Returns the error with which this node failed to connect to the server of `node`, if it did.
     #[must_use]
     pub fn connection_error(&self, node: NodeId) -> Option<&str> {
@@ -344,6 +362,18 @@ fn digest(line: u32, fields: &[String]) -> EntryDigest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_restored_copy_cannot_take_over_from_production() {
+        let profile = |restored_copy| ServerProfile {
+            restored_copy,
+            ..ServerProfile::default()
+        };
+        let passes = |own, primary| profile(own).compare_isolation(&profile(primary)).is_ok();
+        assert!(!passes(Some(true), Some(false)));
+        assert!(passes(Some(true), Some(true)));
+        assert!(passes(Some(false), Some(false)));
+    }
 
     const MEMBERS: [&str; 2] = ["10.0.0.1", "10.0.0.2"];
     const APP: &str = "host shop app 10.1.0.0 255.255.0.0 scram-sha-256";

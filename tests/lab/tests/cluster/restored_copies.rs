@@ -309,6 +309,45 @@ async fn productions_parameters_in_node_toml_do_not_end_the_isolation() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_that_seeds_a_standby_of_production_is_not_isolated() -> Result<()> {
+    let lab = Lab::new()?;
+    let repository = create_repository_dir(&lab)?;
+    let builder = Cluster::builder(&lab, "seeded").data_nodes(2).witnesses(1);
+    let mut cluster = builder.repository(&repository).build()?;
+    let (primary, _) = start_with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    let name = if primary == "n1" { "n2" } else { "n1" };
+    cluster.node_mut(name).power_off()?;
+    cluster.node_mut(name).power_on().await?;
+    let data_dir = cluster.node(name).data_dir()?.to_owned();
+    std::fs::remove_dir_all(&data_dir)?;
+    let (config, into) = (cluster.config_path(name), data_dir.display().to_string());
+    cluster.node(name).host().output(
+        &lab::OsUser::current()?,
+        &binaries::pgctl_binary("pgctl")?,
+        &["restore", "--config", &config, "--into", &into],
+    )?;
+    ensure!(data_dir.join("pgctl.copy.conf").exists());
+    cluster.node_mut(name).start().await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+
+    let auto_conf = std::fs::read_to_string(data_dir.join("postgresql.auto.conf"))?;
+    ensure!(
+        auto_conf.contains("Written by pgctl restore"),
+        "the directory was replaced"
+    );
+    ensure!(!auto_conf.contains("archive_command"), "{auto_conf}");
+    cluster.pgctl_ok(&["switchover", "--to", name, "--yes"]).await?;
+    let server = cluster.node(name).pg_address()?;
+    assert_ne!(
+        sql::value(server, "SHOW max_logical_replication_workers").await?,
+        "0"
+    );
+    assert_eq!(sql::value(server, "SHOW dynamic_library_path").await?, "$libdir");
+    crate::cli_helpers::wait_for_problem(&cluster, "configuration-differs", false).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_can_stream_until_it_is_promoted() -> Result<()> {
     let production = Production::start(18).await?;
     let host = RestoreHost::new(&production.lab, &production.cluster, "follower").await?;
