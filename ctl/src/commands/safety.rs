@@ -54,7 +54,11 @@ pub(super) async fn settled_cluster(session: &Session) -> Result<Cluster, Failur
     .await
 }
 
-async fn poll_while(session: &Session, is_unsettled: impl Fn(&Cluster) -> bool) -> Result<Cluster, Failure> {
+/// Like [`cluster`], but waits briefly while `is_unsettled` holds.
+pub(super) async fn poll_while(
+    session: &Session,
+    is_unsettled: impl Fn(&Cluster) -> bool,
+) -> Result<Cluster, Failure> {
     let begun = Instant::now();
     loop {
         let cluster = cluster(session).await?;

@@ -11,6 +11,7 @@ use crate::inapplicable::Inapplicable;
 use crate::output::{self, Format, bytes};
 use crate::progress::{self, LOG_INTERVAL};
 use crate::quantity::quantity;
+use crate::session::Session;
 use crate::wall_time::format_duration;
 use agent_core::api_states::BackupPhase;
 use proto::archive::{BackupOutcome, BackupProgress, CreateBackupRequest};
@@ -46,7 +47,11 @@ struct Ordered {
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     Inapplicable("with --no-wait, because the cluster chooses the node")
         .warn("--node", args.order && globals.is_typed("node"));
-    let agent = args.through.connect(globals).await?;
+    let session = globals.session()?;
+    let agent = args
+        .through
+        .connect_in(&session, &session.cluster().await?)
+        .await?;
     let is_paused = agent.is_paused;
     let request = CreateBackupRequest {
         id: new_backup_id(),
@@ -56,6 +61,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         resume: !args.no_resume,
     };
     if let Some((progress, outcome)) = follow(agent, request).await? {
+        Box::pin(super::notice::announce_first_backup(&session)).await;
         return print_outcome(globals.output, &progress, &outcome);
     }
     if is_paused {
@@ -70,13 +76,15 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 }
 
 /// Takes a full backup, and returns its ID. Prints nothing to standard output.
-pub async fn take_full(agent: SelectedAgent) -> Result<String, Failure> {
+pub async fn take_full(session: &Session, agent: SelectedAgent) -> Result<String, Failure> {
     let id = new_backup_id();
     let request = CreateBackupRequest {
         id: id.clone(),
         ..CreateBackupRequest::default()
     };
-    follow(agent, request).await.map(|_| id)
+    follow(agent, request).await?;
+    Box::pin(super::notice::announce_first_backup(session)).await;
+    Ok(id)
 }
 
 /// Prints the progress of the backup until it is complete. Returns `None` if it was only queued.

@@ -61,7 +61,7 @@ pub(super) async fn take_first(session: &Session, node: &str) -> bool {
     let taken = async {
         let cluster = session.cluster().await?;
         let agent = NodeSelection::named(node).connect_in(session, &cluster).await?;
-        create::take_full(agent).await
+        create::take_full(session, agent).await
     };
     let result = taken.await;
     match &result {

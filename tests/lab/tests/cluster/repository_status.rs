@@ -29,7 +29,9 @@ async fn damage_is_reported_until_it_expires() -> Result<()> {
         .repository(&repository)
         .build()?;
     let (primary, address) = start_with_goods(&mut cluster).await?;
+    wait_for_problem(&cluster, "no-backup", true).await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;
+    ensure!(!problems(&cluster).await?.contains("no-backup"));
     sql::query(address, "INSERT INTO goods VALUES (-1)").await?;
     wait_until_archived(&cluster, &primary).await?;
     let segment = newest_segment(&repository)?;
