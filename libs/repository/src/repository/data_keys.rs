@@ -12,6 +12,9 @@ use crate::format::keys::{self, WrappedKey};
 use crate::format::layout::IncarnationKey;
 use std::collections::BTreeMap;
 
+/// Each backup has its own data key, and an agent keeps its handle for as long as it runs.
+const MAX_CACHED_KEYS: usize = 1_024;
+
 impl Repository {
     /// Creates a data key whose name starts with `name`, and returns a handle whose [`Repository::create`] encrypts
     /// with it. Fails without the current repository key. In an unencrypted repository, no key is created.
@@ -96,7 +99,41 @@ impl Repository {
                 configured: wrapping_key.id(),
             })
         })?;
-        self.data_keys.lock().insert(name.to_owned(), secret.clone());
+        let mut cache = self.data_keys.lock();
+        // The keys that are still in use are read again.
+        if cache.len() >= MAX_CACHED_KEYS {
+            cache.clear();
+        }
+        cache.insert(name.to_owned(), secret.clone());
         Ok(secret)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::RepositoryConfig;
+
+    #[tokio::test]
+    async fn a_full_cache_drops_the_data_keys_of_expired_backups() {
+        let dir = tempfile::tempdir().unwrap();
+        let key_file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&key_file, "0f".repeat(32)).unwrap();
+        let config = RepositoryConfig {
+            key_file: Some(key_file.path().to_owned()),
+            ..RepositoryConfig::directory("main", dir.path())
+        };
+        let incarnation = IncarnationKey::from_parts("main", "7");
+        let reader = Repository::open_to_write(&config, None).await.unwrap();
+        let writer = reader.with_new_data_key(&incarnation, "new").await.unwrap();
+        let (name, secret) = writer.encoding.key.clone().unwrap();
+        let expired = (0..MAX_CACHED_KEYS).map(|number| (format!("expired-{number}"), secret.clone()));
+        reader.data_keys.lock().extend(expired);
+
+        let read = reader.data_key(&incarnation.key(&name), &name).await.unwrap();
+        assert_eq!(read, secret);
+        let cache = reader.data_keys.lock();
+        assert!(cache.len() <= MAX_CACHED_KEYS);
+        assert!(cache.contains_key(&name));
     }
 }
