@@ -95,7 +95,11 @@ impl PersistentSession {
                     }
                     return;
                 }
-                Ok(connected) => operation(connected).await,
+                Ok(connected) => {
+                    // Unread notices would accumulate for as long as the server runs.
+                    connected.session.take_notices();
+                    operation(connected).await
+                }
                 Err(error) => Err(error),
             };
             if this.single_use || matches!(result, Err(PgError::Connect { .. })) {

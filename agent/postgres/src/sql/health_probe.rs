@@ -190,6 +190,10 @@ impl CommitProbe {
             return ProbeOutcome::NotApplicable;
         };
         let result = self.commit(instance, pid, deadline).await;
+        // Near transaction ID wraparound, each commit gets a warning, which the session keeps until it is read.
+        if let Some((_, session)) = &mut self.session {
+            session.take_notices();
+        }
         self.stopped_for_wraparound =
             matches!(&result, Err(error) if error.has_sqlstate(&[SqlState::PROGRAM_LIMIT_EXCEEDED]));
         // Keep the session only if the server has responded.
