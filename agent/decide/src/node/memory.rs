@@ -10,7 +10,7 @@
 
 use super::streaming::{Streaming, StreamingState};
 use super::{CopySource, Effect, LeaseView, RestoredData, StallDetector, StandbyLiveness};
-use agent_core::cluster::{ClusterState, SyncRule};
+use agent_core::cluster::{ClusterState, RestorePhase, SyncRule};
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use agent_core::time::MonoTime;
 use agent_core::view::{ClusterView, PgObservation, Server, StandbyView};
@@ -77,6 +77,8 @@ pub struct NodeMemory {
     pub reinit_requested: bool,
     /// Set if the data directory is, or is being replaced by, that of an in-place restore. Stored on disk.
     pub restored: Option<RestoredData>,
+    /// Since when an in-place restore has been past its first phase, so that the standbys must be stopped too.
+    pub restoring_since: Option<MonoTime>,
     /// The agent stopped the server and has not started it since.
     pub stopped_by_agent: bool,
     /// Another agent has reported that this node was removed from the cluster.
@@ -244,6 +246,9 @@ impl Memory {
         let true_since = |earlier: Option<MonoTime>, holds: bool| holds.then(|| earlier.unwrap_or(now));
         memory.slots_ready_since = true_since(memory.slots_ready_since, pg.missing_slots.at_start);
         memory.primary_since = true_since(memory.primary_since, is_primary);
+        let restore = state.restores.running.as_ref();
+        let is_restoring = restore.is_some_and(|restore| restore.phase != RestorePhase::Stopping);
+        memory.restoring_since = true_since(memory.restoring_since, is_restoring);
         match &pg.server {
             Server::Primary(primary) if state.holder == Some(seen.me) => {
                 memory.track_standbys(state, primary, seen.reports, seen.lease_left, now);

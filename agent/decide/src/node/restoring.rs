@@ -17,10 +17,16 @@ use agent_core::catalog::check;
 use agent_core::cluster::{
     ClusterState, Command, InPlaceRestore, RestoreCommand, RestorePhase, RestoreReached,
 };
+use agent_core::ids::NodeId;
 use agent_core::time::WallTime;
 use agent_core::view::{Server, StandbyView};
 use pg_formats::ControlState;
 use std::cmp::Ordering;
+use std::time::Duration;
+
+/// How long the other servers may take to stop before the restore proceeds without them. An agent kills a server whose
+/// shutdown stalls well before this, so only a hung node reaches the limit.
+const OTHER_SERVERS_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl RestoredData {
     /// Returns whether this node may offer the restored data's WAL position for a promotion, which requires that the
@@ -156,7 +162,21 @@ fn begin_restore(running: &InPlaceRestore, continues_replay: bool) -> Decision<N
     )
 }
 
-/// Reports once that the server has reached its target. The operator decides the next step.
+/// Returns another node whose agent reports a running server, unless the time for stopping it has passed. Such a server
+/// may still serve the data from before the restore.
+fn node_awaiting_stop(view: &NodeView<'_>) -> Option<NodeId> {
+    let since = view.memory.restoring_since;
+    if since.is_some_and(|since| view.now.since(since) >= OTHER_SERVERS_TIMEOUT) {
+        return None;
+    }
+    view.peers
+        .iter()
+        .find(|peer| peer.pg.as_ref().is_some_and(|pg| is_up(&pg.server)))
+        .map(|peer| peer.node)
+}
+
+/// Reports once that the server has reached its target, after the other servers have stopped. The operator decides the
+/// next step.
 fn report_target_reached(
     view: &NodeView<'_>,
     running: &InPlaceRestore,
@@ -196,6 +216,13 @@ fn report_target_reached(
             return Decision::execute("restore-passed-its-target", failure);
         }
         Some(Ordering::Equal) | None => {}
+    }
+    if let Some(node) = node_awaiting_stop(view) {
+        let name = view.state.name_of(node);
+        return wait(
+            view,
+            &format!("the server of node \"{name}\" has not stopped yet"),
+        );
     }
     let reached = RestoreReached {
         position: standby.position,

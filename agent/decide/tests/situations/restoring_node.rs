@@ -9,14 +9,15 @@
 //! Among the fixtures, `at(timeline, lsn)` is a WAL position. `standby(position, streaming)`, `primary(position,
 //! fork_lsn, epoch, standbys)`, `observed(server, control_state, timeline)` and `down()` describe the node's server.
 
-use crate::fixtures::{N1, N2, N3, NOW, at, down, node_view, observed, primary, serving, standby};
+use crate::fixtures::{N1, N2, N3, NOW, at, down, node_view, observed, primary, report, serving, standby};
 use crate::restore::{apply_restore, committed, id, reached, restoring, running, target_lsn};
 use agent_core::cluster::{RestoreCommand, RestorePhase, StopPoint, SyncMode};
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
-use agent_core::view::{PgObservation, Server};
-use agent_decide::node::{NodeAction, NodeView, RestoredData, decide};
+use agent_core::view::{ClusterView, PgObservation, Server};
+use agent_decide::node::{Memory, NodeAction, NodeMemory, NodeView, Observation, RestoredData, decide};
 use pg_formats::{ControlState, Lsn, Position};
+use std::time::Duration;
 
 /// Returns the marker of a restored data directory. `round` increases with each new target, and `ready` means that all
 /// files are restored.
@@ -458,4 +459,35 @@ fn only_a_pause_at_the_planned_record_is_the_target() {
         });
         assert_decides(rule, &view, rule, action);
     }
+}
+
+#[test]
+fn inspection_waits_for_other_servers_but_not_for_a_hung_node() {
+    let state = restoring(RestorePhase::Restoring);
+    let mut view = node_view(N2, &state, paused(at(2, 150)));
+    let mut memory = Memory::default();
+    memory.observe(&Observation {
+        me: N2,
+        state: &state,
+        pg: &view.pg,
+        lease: &view.lease,
+        lease_left: Duration::ZERO,
+        reports: &ClusterView::default(),
+        idle: Duration::ZERO,
+        is_busy: false,
+        is_removed: false,
+        now: NOW,
+    });
+    view.memory = NodeMemory::clone(&memory);
+    view.memory.restored = Some(data(1, true));
+    view.peers = vec![report(N1, down()).into()];
+    assert_decides("n3 is unreachable", &view, "restore-reached", "Propose");
+    view.peers.push(report(N3, down()).into());
+    assert_decides("n3 has stopped", &view, "restore-reached", "Propose");
+    view.peers[1] = report(N3, standby(at(2, 300), false)).into();
+    assert_decides("n3 serves the old rows", &view, "restore-under-way", "");
+    view.now = NOW.plus(Duration::from_secs(59));
+    assert_decides("n3 is slow", &view, "restore-under-way", "");
+    view.now = NOW.plus(Duration::from_secs(60));
+    assert_decides("n3 is hung", &view, "restore-reached", "Propose");
 }
