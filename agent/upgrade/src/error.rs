@@ -205,6 +205,13 @@ pub(super) enum UpgradeError {
          `pgctl list`, or run `pgctl upgrade abort` and start again with --pg-upgrade=link"
     )]
     NoStandbyForSwap,
+    #[error(
+        "inactive replication slot \"{slot}\" in database \"{database}\" has unconsumed changes, on which pg_upgrade \
+         would fail; start its consumer and keep it running during the cutover, or drop the slot if it is unused: \
+         SELECT pg_drop_replication_slot({})",
+        sql_literal(slot)
+    )]
+    UnconsumedSlot { slot: String, database: String },
     #[error("no standby has received the last WAL, so a failed swap could lose commits")]
     LastWalNotReplicated,
     #[error("the agent exited while pg_upgrade was running")]
@@ -252,7 +259,7 @@ impl UpgradeError {
             | CopyIncomplete | StatementStalled { .. } | MarkerTimeout { .. }
             | SlotActive { .. } | SlotSyncTimeout(_) | RolloutInProgress { .. } | StandbysNotInSync
             | LagTooHigh { .. } | PreparedTransaction { .. } | ConsumerLagging { .. } | PauseTooLong { .. }
-            | NoStandbyForSwap | LastWalNotReplicated
+            | NoStandbyForSwap | UnconsumedSlot { .. } | LastWalNotReplicated
             // The cause is unknown. If it lasts, the step's deadline calls an operator.
             | Io(_) | Json(_) | Task(_) | Row(_) | NoValue | UnexpectedRows(_) | MissingParameter(_)
             | Client(_)

@@ -15,6 +15,7 @@ use super::agents::fetch_new_cluster;
 use super::cutover::extension_updates::{self, UpdateMode};
 use super::cutover::losses::{self, RESTRICTED_REFRESH_VERSION, RefreshTrial};
 use super::cutover::reconcile::{Difference, describe, require_accepted};
+use super::cutover::unconsumed_slots;
 use super::endpoint::Endpoint;
 use super::error::UpgradeError;
 use super::executor::UpgradeExecutor;
@@ -153,6 +154,8 @@ impl UpgradeExecutor<'_> {
         if successor.transfer == TransferMode::Swap && session.rows(SYNC_STANDBYS_SQL).await?.is_empty() {
             return Err(UpgradeError::NoStandbyForSwap);
         }
+        let old = self.server.pg_upgrade().own_server();
+        unconsumed_slots::require_consumed(Endpoint::Local(&old)).await?;
         // A checkpoint now shortens the shutdown, during which clients wait.
         session.rows("CHECKPOINT").await?;
         Ok(())

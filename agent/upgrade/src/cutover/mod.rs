@@ -25,6 +25,7 @@ mod pause;
 pub(crate) mod pause_limit;
 pub(super) mod reconcile;
 pub(super) mod sequences;
+pub(super) mod unconsumed_slots;
 
 use super::agents::{connect, fetch_new_cluster};
 use super::error::UpgradeError;

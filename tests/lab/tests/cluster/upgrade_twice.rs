@@ -85,6 +85,29 @@ async fn file_methods_keep_logical_slot_and_raised_limit() -> Result<()> {
     wait_for_phase(&fixture, "ready").await?;
     let Fixture { cluster, writer, .. } = fixture;
     writer.stop().await;
+    // Both slots are inactive and lag, but only `cdc` has a change. The slots are checked in the order of their names.
+    sql::query(address, "CREATE DATABASE idle").await?;
+    let idle_slot = "SELECT pg_create_logical_replication_slot('at_rest', 'pgoutput')";
+    sql::query_in(address, "idle", idle_slot).await?;
+    sql::query_in(
+        address,
+        "app",
+        "SELECT pg_logical_emit_message(true, 'test', 'unread')",
+    )
+    .await?;
+    let start_time = "SELECT pg_postmaster_start_time()";
+    let started = sql::value(address, start_time).await?;
+    let refused = cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
+    let stderr = String::from_utf8_lossy(&refused.stderr);
+    ensure!(
+        !refused.status.success() && stderr.contains("pg_drop_replication_slot('cdc')"),
+        "{refused:?}"
+    );
+    ensure!(
+        sql::value(address, start_time).await? == started,
+        "the server was restarted"
+    );
+    sql::query_in(address, "idle", "SELECT pg_drop_replication_slot('at_rest')").await?;
     // The consumer runs until the shutdown, as the manual requires. Any later transaction in its database, even one of
     // autovacuum, would otherwise leave unconsumed WAL, on which `pg_upgrade` fails.
     let _consumer = tokio::process::Command::new(old.join("pg_recvlogical"))
