@@ -163,6 +163,10 @@ async fn accept(
 
 /// Closes the oldest connections until there is room for one more.
 fn evict_oldest(open: &mut VecDeque<AbortHandle>, limit: usize) {
+    // A handle keeps the memory of its finished task.
+    while open.front().is_some_and(AbortHandle::is_finished) {
+        open.pop_front();
+    }
     if open.len() < limit {
         return;
     }
