@@ -405,6 +405,7 @@ timing = "wan"
             pause_ms: None,
             options: Default::default(),
             accepted: Default::default(),
+            differing_rows: Default::default(),
             health: None,
             forwards_ports: false,
             updates: 0,
