@@ -55,6 +55,8 @@ pub enum Obstacle {
         theirs: Position,
         ours: Position,
     },
+    #[error("this cluster is still fetching WAL from server {0} of the other site")]
+    Fetching(String),
     #[error("node \"{0}\" may have WAL that the other nodes lack, but its server does not respond")]
     UnknownPosition(String),
     #[error("no server of the other site is reachable and has a copy of this database cluster")]
@@ -128,6 +130,26 @@ pub fn may_promote(system: SystemId, ours: Position, others: &[RemoteServer]) ->
         }
     }
     missing_wal.map_or(Ok(()), Err)
+}
+
+/// Returns why an active stream from the server at `address` prevents a promotion. That server counts as a primary,
+/// unless a probe shows a standby that its cluster cannot promote.
+#[must_use]
+pub fn stream_obstacle(address: String, others: &[RemoteServer]) -> Obstacle {
+    let is_demoted = |server: &RemoteServer| {
+        server.address == address
+            && matches!(
+                server.state,
+                RemoteState::Standby {
+                    may_fail_over: false,
+                    ..
+                }
+            )
+    };
+    match others.iter().any(is_demoted) {
+        true => Obstacle::Fetching(address),
+        false => Obstacle::Primary(address),
+    }
 }
 
 /// Returns whether the other site may be only temporarily down: none of its servers responds, but a machine is up and

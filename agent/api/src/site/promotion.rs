@@ -47,10 +47,15 @@ pub(super) async fn check_promotion(service: &ControlService, state: &ClusterSta
             "Check the nodes with \"pgctl list\".",
         ));
     };
-    // The other site must neither accept writes nor be further ahead. An active stream from it counts as a running
-    // primary there.
+    // The other site must neither accept writes nor be further ahead. An active stream from it means one of the two.
     if local.streams_from_other_site() {
-        return Err(promotion_refusal(Obstacle::Primary(following.site.to_string())));
+        let upstream = receiving_standby(state, &view).and_then(|it| it.upstream.as_ref());
+        let address = upstream.map_or_else(
+            || following.site.to_string(),
+            |it| format!("{}:{}", it.host, it.port),
+        );
+        let obstacle = site_handover::stream_obstacle(address, &remote_servers);
+        return Err(promotion_refusal(obstacle));
     }
     site_handover::may_promote(system_id, ours, &remote_servers).map_err(promotion_refusal)?;
     local.require_none_ahead(ours).map_err(promotion_refusal)?;
@@ -172,6 +177,11 @@ fn promotion_refusal(obstacle: Obstacle) -> Status {
             obstacle.to_string(),
             "Start the node that is ahead, or promote the other site and let this one catch up. \
              To discard the missing transactions, use --force.",
+        ),
+        Obstacle::Fetching(_) => conflict(
+            "site-lacks-wal",
+            obstacle.to_string(),
+            "Repeat this command when the WAL has arrived. To discard the missing transactions, use --force.",
         ),
         // The remaining obstacles are reported as a risk that the other site accepts writes.
         _ => conflict(

@@ -4,6 +4,7 @@
 use crate::fixtures::{SYSTEM, at};
 use agent_core::site_handover::{
     Obstacle, RemoteServer, RemoteState, has_received, has_unknown_wal, may_be_restarting, may_promote,
+    stream_obstacle,
 };
 use agent_core::view::Server;
 use pg_formats::SystemId;
@@ -59,6 +60,18 @@ fn one_server_that_may_write_or_has_more_wal_blocks_a_promotion() {
     };
     for harmless in [RemoteState::Unreachable, standby(5, 200, false), unrelated] {
         assert_eq!(check(harmless), Ok(()));
+    }
+}
+
+#[test]
+fn a_stream_from_a_demoted_server_is_not_reported_as_a_primary() {
+    let check = |state| {
+        let others = [server("a", state), server("b", standby(5, 300, false))];
+        stream_obstacle("a".to_owned(), &others)
+    };
+    assert_eq!(check(standby(5, 300, false)), Obstacle::Fetching("a".to_owned()));
+    for may_write in [RemoteState::Unreachable, login_refused(), standby(5, 300, true)] {
+        assert_eq!(check(may_write), Obstacle::Primary("a".to_owned()));
     }
 }
 
