@@ -12,6 +12,7 @@ use agent_core::catalog::check;
 use agent_core::ids::NodeId;
 use agent_core::reason::Reason;
 use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState, waits_for_wal};
+use agent_core::view::Server;
 
 /// The remedy for a standby that does not stream, least disruptive first.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -209,6 +210,17 @@ fn standby_or_slot_remedy(view: &NodeView<'_>, diagnosis: &StreamingDiagnosis, n
                 version(outdated.installed)
             ),
             "No action is needed. The agent restarts PostgreSQL.",
+        ));
+    }
+    // The WAL receiver rejects a source server that does not accept writes, and a restart does not change that.
+    if let Server::Standby(standby) = &view.pg.server
+        && diagnosis
+            .demoted_source_end
+            .is_some_and(|end| end <= standby.replay)
+    {
+        return Remedy::Wait(check::STANDBY_STREAMS.waiting(
+            format!("upstream \"{name}\" belongs to a standby cluster, and has no further WAL"),
+            "The standby connects as soon as the source cluster has a writable primary.",
         ));
     }
     let slot = view.conf.as_ref().and_then(|conf| conf.slot.clone());

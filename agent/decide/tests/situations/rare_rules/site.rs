@@ -108,6 +108,23 @@ fn the_standby_leader_streams_from_a_demoted_source_only_until_it_has_its_wal() 
 }
 
 #[test]
+fn the_standby_leader_is_not_restarted_while_it_has_all_wal_of_a_demoted_source() {
+    let state = following();
+    let mut view = configured_standby(N1, &state, standby(at(2, 300), false));
+    view.memory.not_streaming_since = Some(MonoTime(NOW.0 - 61_000));
+    let diagnosis = |demoted_source_end| StreamingDiagnosis {
+        answer: Some(UpstreamAnswer::Streams),
+        replay_wait_event: Some("RecoveryRetrieveRetryInterval".to_owned()),
+        demoted_source_end,
+        ..StreamingDiagnosis::default()
+    };
+    view.pg.not_streaming = Some(diagnosis(None));
+    assert_node(&view, "restart-to-stream", &[NodeAction::Stop]);
+    view.pg.not_streaming = Some(diagnosis(Some(at(2, 300).lsn)));
+    assert_node(&view, "not-streaming", &[]);
+}
+
+#[test]
 fn slot_copies_are_dropped_once_after_the_source_cluster_has_taken_over() {
     let mut state = following();
     state.logical_slots.insert("reader".to_owned(), Epoch(1));
