@@ -7,7 +7,7 @@ use super::SLOT;
 use crate::checker::set::Element;
 use crate::operator::Pgctl;
 use crate::workload::read_set;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use lab::sql;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +40,7 @@ pub(super) struct Watcher {
 struct Progress {
     /// The nodes that were last reported to have a copy, and have run as eligible standbys in every status since.
     keepers: BTreeSet<String>,
-    /// The latest `slots-lost` event that was judged.
+    /// The latest `slots-lost` event that is about a former slot.
     event: Option<String>,
     must_subscribe: bool,
     losses: SlotLosses,
@@ -74,11 +74,8 @@ impl Watcher {
             .and_then(|it| self.servers.get(it["name"].as_str()?))
             .context("no primary")?;
         if !has_slot && !progress.must_subscribe {
-            let events = String::from_utf8(self.pgctl.output(&["events", "-o", "json"]).await?.stdout)?;
-            let event = events
-                .lines()
-                .rfind(|it| it.contains("slots-lost") && it.contains(SLOT));
-            if let Some(event) = event.filter(|it| progress.event.as_deref() != Some(it)) {
+            let event = self.latest_loss().await?;
+            if let Some(event) = event.filter(|it| progress.event.as_ref() != Some(it)) {
                 if !progress.keepers.is_empty() {
                     progress
                         .losses
@@ -86,18 +83,26 @@ impl Watcher {
                         .push(format!("{:?} had a copy: {event}", progress.keepers));
                 }
                 progress.losses.count += 1;
-                (progress.event, progress.must_subscribe) = (Some(event.to_owned()), true);
+                (progress.event, progress.must_subscribe) = (Some(event), true);
             }
         }
         if progress.must_subscribe {
-            self.subscribe_again(*primary, &mut progress.losses.unsent)
-                .await?;
+            self.subscribe_again(*primary, progress).await?;
             progress.must_subscribe = false;
         }
         Ok(())
     }
 
-    async fn subscribe_again(&self, primary: SocketAddr, unsent: &mut BTreeSet<Element>) -> Result<()> {
+    async fn latest_loss(&self) -> Result<Option<String>> {
+        let output = self.pgctl.output(&["events", "-o", "json"]).await?;
+        ensure!(output.status.success(), "could not list the events");
+        let events = String::from_utf8(output.stdout)?;
+        let mut lines = events.lines();
+        let event = lines.rfind(|it| it.contains("slots-lost") && it.contains(SLOT));
+        Ok(event.map(str::to_owned))
+    }
+
+    async fn subscribe_again(&self, primary: SocketAddr, progress: &mut Progress) -> Result<()> {
         if !sql::query(self.subscriber, "TABLE pg_subscription")
             .await?
             .is_empty()
@@ -117,10 +122,22 @@ impl Watcher {
             &format!("{} WITH (copy_data = false, enabled = false)", self.subscribe),
         )
         .await?;
+        // Every promotion repeats the event until one has accepted writes. The events so far are about the former slot,
+        // provided that the primary still has the new one afterward.
+        let event = self.latest_loss().await?;
+        let slot = format!(
+            "SELECT 1 FROM pg_replication_slots WHERE slot_name = '{SLOT}' AND NOT pg_is_in_recovery()"
+        );
+        ensure!(
+            !sql::query(primary, &slot).await?.is_empty(),
+            "the new slot is gone"
+        );
+        progress.event = event.or(progress.event.take());
         // Each client numbers its rows, so a gap before its last one was skipped, and stays a violation.
         let last: BTreeMap<u32, u64> = read_set(self.subscriber).await?.into_keys().collect();
         let committed = read_set(primary).await?.into_keys();
-        unsent.extend(committed.filter(|(client, number)| last.get(client) < Some(number)));
+        let unsent = committed.filter(|(client, number)| last.get(client) < Some(number));
+        progress.losses.unsent.extend(unsent);
         sql::query(self.subscriber, &format!("ALTER SUBSCRIPTION {SLOT} ENABLE")).await?;
         Ok(())
     }
