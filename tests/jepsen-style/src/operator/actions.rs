@@ -216,13 +216,14 @@ async fn switchover_cancel(session: &Session, target: &str, rng: &mut Rng) {
 }
 
 /// Waits up to 12 seconds for a fault to take the primary down, and then requests a manual failover in any case.
+/// After a refusal, it chooses a target again, as an operator would.
 async fn failover(session: &Session, rng: &mut Rng) {
     // Usually pause automatic failover, because it would otherwise happen before the manual one.
     let paused = rng.chance(70);
     if paused {
         session.support(&["pause", "--reason", "manual-failover"]).await;
     }
-    let target = random_standby(session, rng).await;
+    let mut target = random_standby(session, rng).await;
     // There is no primary if every node counts as a standby.
     let no_primary =
         || async { (standbys(session).await.len() == session.setup().nodes.len()).then_some(()) };
@@ -233,7 +234,13 @@ async fn failover(session: &Session, rng: &mut Rng) {
     {
         sleep(Duration::from_millis(rng.between(0, 3_000))).await;
     }
-    session.run(&["failover", "--yes", "--to", &target]).await;
+    for retries_left in (0..4).rev() {
+        if session.run(&["failover", "--yes", "--to", &target]).await || retries_left == 0 {
+            break;
+        }
+        sleep(Duration::from_millis(rng.between(500, 2_000))).await;
+        target = random_standby(session, rng).await;
+    }
     if paused {
         session.undo(&["resume"]).await;
     }
