@@ -14,7 +14,11 @@ use std::process::Command;
 /// Shell blocks that no scenario step runs: the page, a text in the block, and the reason.
 const EXCUSED_BLOCKS: &[(&str, &str, &str)] = &[
     ("README.md", "make test", "starts this test suite"),
-    ("docs/installation.md", "cargo install", "run by make test-install"),
+    (
+        "docs/installation.md",
+        "cargo install",
+        "run by make test-install",
+    ),
     (
         "docs/installation.md",
         "make install",
