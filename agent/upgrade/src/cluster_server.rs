@@ -7,13 +7,14 @@ use crate::error::UpgradeError;
 use agent_config::HostPort;
 use agent_core::cluster::Upgrade;
 use agent_postgres::{PgError, Session, UPGRADE_ROLE, write_conninfo};
-use pg_client::settings::{Group, OLDEST_MAJOR};
+use pg_client::settings::{Group, OLDEST_MAJOR, WITHOUT_TRIGGERS};
 use redact::Secret;
 use std::time::Duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Failed statements are not logged, because a subscription's definition contains a password.
-const SESSION_SETTINGS: [&str; 3] = [
+const SESSION_SETTINGS: [&str; 4] = [
+    WITHOUT_TRIGGERS,
     "lock_timeout=5000",
     "synchronous_commit=on",
     "log_min_error_statement=panic",

@@ -67,6 +67,10 @@ const TABLE: [(Group, u32, &str); 33] = [
     (Privileged, 17, "event_triggers=off"),
 ];
 
+/// For the sessions of a major upgrade. An application's event trigger could record their schema changes in a table of
+/// only one cluster. This also disables ordinary triggers, but unlike `event_triggers`, it exists in every version.
+pub const WITHOUT_TRIGGERS: &str = "session_replication_role=replica";
+
 /// The groups that a user's own statements keep.
 pub const OF_USER: [Group; 5] = [Role, SearchPath, Input, Output, Privileged];
 

@@ -30,7 +30,7 @@ impl LocalServer {
     pub async fn open(&self, database: &str) -> Result<Session, PgError> {
         let target = self
             .target()
-            .with_settings(&["lock_timeout=5s"])
+            .with_settings(&["lock_timeout=5s", pg_client::settings::WITHOUT_TRIGGERS])
             .with("dbname", database)
             .with("application_name", self.application);
         let description = format!("{database} at {}", self.socket_dir.display());

@@ -193,10 +193,9 @@ impl ExtensionTables {
     /// Builds the SQL that replaces the target's rows. Sent as one string, the statements run in a single transaction.
     async fn replacement_sql(&self, from: &Session) -> Result<String, UpgradeError> {
         let mut sql = vec!["SET CONSTRAINTS ALL DEFERRED".to_owned()];
-        if self.is_referenced {
-            // Disable triggers, or the deletion would cascade to the application's rows. Without such a reference, the
-            // extension's triggers must fire.
-            sql.push("SET LOCAL session_replication_role = replica".to_owned());
+        if !self.is_referenced {
+            // The extension's triggers must fire, unless the deletion would cascade to the application's rows.
+            sql.push("SET LOCAL session_replication_role = origin".to_owned());
         }
         let in_delete_order = self.tables.iter().rev();
         sql.extend(in_delete_order.map(|table| format!("DELETE FROM {} {}", table.name, table.condition)));

@@ -40,10 +40,11 @@ async fn update_database(
         .await?
         .values::<String>()?;
     // Run the updates as the bootstrap superuser (OID 10). An extension's new objects belong to the user that runs the
-    // script, and PostgreSQL records that user in their privileges.
+    // script, and PostgreSQL records that user in their privileges. A script may rely on triggers.
     query_without_timeout(
         &session,
-        "SELECT set_config('role', rolname, false) FROM pg_roles WHERE oid = 10; BEGIN",
+        "SET session_replication_role = origin; \
+         SELECT set_config('role', rolname, false) FROM pg_roles WHERE oid = 10; BEGIN",
     )
     .await?;
     let mut failures = Vec::new();

@@ -117,12 +117,7 @@ pub(crate) async fn unrefreshable_views(
     let mut views = Vec::new();
     for database in server.all_databases().await? {
         let session = server.open(&database).await?;
-        // The replica role keeps the application's event triggers from firing.
-        query_without_timeout(
-            &session,
-            "SET search_path = pg_catalog, pg_temp; SET session_replication_role = replica",
-        )
-        .await?;
+        query_without_timeout(&session, "SET search_path = pg_catalog, pg_temp").await?;
         for (view, sql) in query_map::<String, String>(&session, &trials, "name", "trial").await? {
             let result = server.run_long(&session, &format!("BEGIN; {sql}")).await;
             query_without_timeout(&session, "ROLLBACK").await?;

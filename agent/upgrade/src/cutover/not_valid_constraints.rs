@@ -32,11 +32,7 @@ pub(crate) async fn restore(publisher: &Session, subscriber: &Session) -> Result
     let present = statements(subscriber).await?;
     for (drop_sql, add_sql) in statements(publisher).await? {
         if !present.contains_key(&drop_sql) {
-            query_without_timeout(
-                subscriber,
-                &format!("SET LOCAL session_replication_role = replica; {add_sql}"),
-            )
-            .await?;
+            query_without_timeout(subscriber, &add_sql).await?;
         }
     }
     Ok(())

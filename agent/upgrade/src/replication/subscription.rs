@@ -78,7 +78,7 @@ impl ReplicationLink<'_> {
         if has_rows(to, action, has_rows_sql).await?
             && let Some(tables) = replicated_tables(to, action).await?
         {
-            let truncate = format!("SET LOCAL session_replication_role = replica; TRUNCATE {tables}");
+            let truncate = format!("TRUNCATE {tables}");
             self.to.run_long(to, &truncate).await?;
         }
         not_valid_constraints::remove(to).await

@@ -266,6 +266,7 @@ async fn copy_files_upgrade_replicates_from_exact_lsn() -> Result<()> {
     let all_servers = [old_servers.clone(), new_addresses.clone()].concat();
     let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
     sql::query(old_primary, INDEXED_TABLE).await?;
+    sql::query(old_primary, AUDIT_TRIGGER).await?;
     sql::query(old_primary, "CREATE DATABASE second").await?;
     switch_writer(&mut fixture, &all_servers).await?;
 
@@ -314,6 +315,8 @@ async fn copy_files_upgrade_replicates_from_exact_lsn() -> Result<()> {
         old_servers.contains(&primary_after_rollback),
         "clients are still at {primary_after_rollback}"
     );
+    // The old cluster has been a subscriber meanwhile.
+    fixture.cluster.pgctl_ok(&["upgrade", "compare"]).await?;
 
     switch_clusters(&fixture, "cutover", "switched").await?;
     fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;
@@ -335,6 +338,14 @@ async fn copy_files_upgrade_replicates_from_exact_lsn() -> Result<()> {
     );
     Ok(())
 }
+
+/// The upgrade's own schema changes must not add rows to the table of only one cluster.
+const AUDIT_TRIGGER: &str = "
+CREATE TABLE ddl_log (id serial PRIMARY KEY, tag text);
+CREATE FUNCTION log_ddl() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
+    AS $$BEGIN INSERT INTO public.ddl_log (tag) VALUES (tg_tag); END$$;
+CREATE EVENT TRIGGER log_ddl ON ddl_command_end EXECUTE FUNCTION log_ddl();
+";
 
 /// A table for a database with an ICU collation, and an extension that has a newer version after the upgrade.
 const ICU_TABLE: &str = "

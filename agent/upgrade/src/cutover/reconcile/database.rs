@@ -73,11 +73,7 @@ async fn privileges_version(session: &Session) -> Result<String, UpgradeError> {
 }
 
 /// Copies owners, privileges and comments, and returns the objects that still differ.
-///
-/// Leaves the session `to` with `session_replication_role = replica`, so ordinary triggers no longer fire in it.
 pub(crate) async fn reconcile_objects(from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
-    // Keep the application's event triggers from firing on the target. They have already run on the source.
-    query_without_timeout(to, "SET session_replication_role = replica").await?;
     Inventory::read(from, OBJECTS).await?.apply_to(to, OBJECTS).await
 }
 

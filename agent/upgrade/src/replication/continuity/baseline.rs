@@ -81,10 +81,8 @@ async fn record(session: &Session, start: Option<Lsn>) -> Result<(), UpgradeErro
         true => "SEQUENCE",
         false => "TABLE",
     };
-    // The role `replica` keeps the application's event triggers from firing.
     let sql = format!(
-        "SET LOCAL synchronous_commit = on; SET LOCAL session_replication_role = replica; \
-         COMMENT ON {kind} pgctl_upgrade.mark IS {}",
+        "SET LOCAL synchronous_commit = on; COMMENT ON {kind} pgctl_upgrade.mark IS {}",
         sql_literal(&json.to_string())
     );
     execute_sql(session, "make the replicated changes durable", &sql).await

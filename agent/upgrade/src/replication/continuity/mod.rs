@@ -64,9 +64,7 @@ pub(super) async fn commit_options(subscriber: &Session) -> Result<&'static str,
 }
 
 async fn alter_subscription(subscriber: &Session, change: &str) -> Result<(), UpgradeError> {
-    let sql = format!(
-        "SET LOCAL session_replication_role = replica; ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} {change}"
-    );
+    let sql = format!("ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} {change}");
     execute_sql(subscriber, ACTION, &sql).await
 }
 
@@ -241,7 +239,7 @@ impl ReplicationLink<'_> {
     /// Returns the statements that anchor a stopped subscription. They must run in one transaction.
     pub(super) async fn assign_slot_sql(&self, to: &Session, slot: &str) -> Result<String, UpgradeError> {
         Ok(format!(
-            "SET LOCAL session_replication_role = replica; ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} CONNECTION {}; \
+            "ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} CONNECTION {}; \
              ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} SET (slot_name = '{slot}', {})",
             sql_literal(&self.anchored_conninfo(to).await?),
             commit_options(to).await?
