@@ -67,7 +67,7 @@ impl Operator {
 }
 
 /// Starts the scheduled actions until the operator is stopped. Then waits for them, and checks that no long operation
-/// is left in progress.
+/// is left in progress, and that the repository is intact.
 async fn dispatch(shared: Arc<Shared>, rng: Rng) -> Result<()> {
     let mut tasks = JoinSet::new();
     let mut running: Vec<Action> = Vec::new();
@@ -102,6 +102,11 @@ async fn dispatch(shared: Arc<Shared>, rng: Rng) -> Result<()> {
     while let Some(finished) = tasks.join_next().await {
         finished.context("an action panicked")?;
     }
-    Box::pin(progress::check_all_finished(&Session::new(shared, "end"))).await;
+    let session = Session::new(shared, "end");
+    Box::pin(progress::check_all_finished(&session)).await;
+    // No fault targets the repository, and WAL that a failed node had not archived must arrive once it is back.
+    session
+        .undo(&["backup", "verify", "--config", &session.setup().config])
+        .await;
     Ok(())
 }

@@ -304,10 +304,22 @@ fn error_text(output: &Output) -> String {
     // Progress messages precede the error.
     match text.rfind("pgctl: ") {
         Some(start) if CommandOutcome::from_exit_code(output.status.code()) != CommandOutcome::Crashed => {
-            // An upgrade lists its failed checks on standard output.
+            // An upgrade lists its failed checks on standard output, and a verification its findings.
+            let marks = [
+                "BLOCK",
+                "  damaged: ",
+                "  missing: ",
+                "  misnamed: ",
+                "  unsound: ",
+                "  unreadable: ",
+            ];
             let stdout = String::from_utf8_lossy(&output.stdout);
-            let blockers: Vec<&str> = stdout.lines().filter(|line| line.contains("BLOCK")).collect();
-            one_line(format!("{} {}", &text[start..], blockers.join(" ")).as_bytes())
+            let causes = Vec::from_iter(
+                stdout
+                    .lines()
+                    .filter(|line| marks.iter().any(|it| line.contains(it))),
+            );
+            one_line(format!("{} {}", causes.join(" "), &text[start..]).as_bytes())
         }
         _ => format!("{}: {text} {}", output.status, one_line(&output.stdout)),
     }
