@@ -15,11 +15,9 @@ pub async fn announce(node: Arc<Node>, member: Member, mut stop: watch::Receiver
     loop {
         let state = states.borrow_and_update().clone();
         let id = node.id();
-        if state
-            .members
-            .get(&id)
-            .is_some_and(|replicated| *replicated != member)
-        {
+        let replicated = state.members.get(&id);
+        node.is_announced.send_replace(replicated == Some(&member));
+        if replicated.is_some_and(|replicated| *replicated != member) {
             let command = Command::AnnounceMember {
                 node: id,
                 member: member.clone(),
@@ -38,4 +36,11 @@ pub async fn announce(node: Arc<Node>, member: Member, mut stop: watch::Receiver
             _ = stop.wait_for(|stop| *stop) => return,
         }
     }
+}
+
+/// Waits until the cluster has this node's addresses, so that a server does not start at one that nobody knows. Without
+/// a majority, the server must start anyway.
+pub(super) async fn wait_briefly(node: &Node) {
+    let mut is_announced = node.is_announced.subscribe();
+    let _ = tokio::time::timeout(Duration::from_secs(5), is_announced.wait_for(|it| *it)).await;
 }

@@ -84,6 +84,8 @@ pub struct Node {
     pub gate_changed: Notify,
     /// Notified when the node loop should run again immediately.
     pub wake_loop: Notify,
+    /// Whether the replicated member list has this node's configured entry.
+    pub is_announced: watch::Sender<bool>,
     /// Never held during disk I/O, because the node loop locks it in every iteration.
     pub(super) driver_state: Mutex<DriverState>,
     /// The file that records the condition of the data directory. Locked while it is being written.
@@ -196,6 +198,7 @@ impl Node {
             report_now: Notify::new(),
             gate_changed: Notify::new(),
             wake_loop: Notify::new(),
+            is_announced: watch::Sender::new(false),
             data_state_file: tokio::sync::Mutex::new(data_state_file),
             marker_file,
             driver_state: Mutex::new(driver_state),

@@ -17,7 +17,7 @@ use super::actions::config_repair::{end_seeding, restore_agent_lines};
 use super::node::{ManagedServer, Node};
 use super::rounds::IDLE_INTERVAL;
 use super::state::BackgroundTask;
-use super::{copy, replay_conflicts, start, stop_reason, timeline_archive};
+use super::{announce, copy, replay_conflicts, start, stop_reason, timeline_archive};
 use crate::lease::LeaseStatus;
 use agent_core::cluster::ClusterState;
 use agent_core::ids::Epoch;
@@ -69,8 +69,13 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
 async fn adopt_server(node: &Arc<Node>, server: &ManagedServer) {
     if let Some(pid) = server.instance.lifecycle().adopt().await {
         tracing::info!(pid, "adopted the running server");
-        if let Err(error) = server.instance.lifecycle().stop_if_socket_has_moved() {
-            tracing::error!(%error, "could not stop the server for its new address");
+        match server.instance.lifecycle().stop_if_socket_has_moved() {
+            // A primary must not wait, because its lease is running out.
+            Ok(true) if node.consensus.state().holder != Some(node.id()) => {
+                announce::wait_briefly(node).await
+            }
+            Ok(_) => {}
+            Err(error) => tracing::error!(%error, "could not stop the server for its new address"),
         }
     }
     if node.lock_state().memory.adopts_running_server

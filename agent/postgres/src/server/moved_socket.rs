@@ -11,19 +11,19 @@ use pg_formats::lock_file::{LOCK_FILE, LockFile};
 
 impl Lifecycle<'_> {
     /// Begins a fast shutdown if the running server has the socket that an agent gave it, and `node.toml` names another.
-    /// A server that was started with other settings than the agent's is left alone.
-    pub fn stop_if_socket_has_moved(self) -> Result<(), PgError> {
+    /// A server that was started with other settings than the agent's is left alone. Returns whether it stops.
+    pub fn stop_if_socket_has_moved(self) -> Result<bool, PgError> {
         let data_dir = &self.config.data_dir;
         let (Some(postmaster), Ok(content)) = (
             self.instance.process().current(),
             os_account::managed::read_to_string(data_dir.join(LOCK_FILE)),
         ) else {
-            return Ok(());
+            return Ok(false);
         };
         let Some((port, directory)) =
             LockFile::parse(&content).and_then(|file| file.port.zip(file.socket_dir))
         else {
-            return Ok(());
+            return Ok(false);
         };
         let settings = setting_lines(&data_dir.join(INCLUDE_FILE));
         let was_set =
@@ -38,7 +38,7 @@ impl Lifecycle<'_> {
         let is_from_agent = was_set("port", &port.to_string())
             && was_set("unix_socket_directories", &directory.to_string_lossy());
         if is_reachable || !is_from_agent {
-            return Ok(());
+            return Ok(false);
         }
         tracing::warn!(
             old_port = port,
@@ -46,6 +46,6 @@ impl Lifecycle<'_> {
             "restarting PostgreSQL because node.toml has a new port or socket directory"
         );
         postmaster.set_stopping();
-        postmaster.signal(Signal::SIGINT)
+        postmaster.signal(Signal::SIGINT).map(|()| true)
     }
 }

@@ -26,6 +26,28 @@ async fn a_new_socket_directory_takes_effect_with_the_agents_restart() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_cluster_knows_a_standbys_new_port_before_its_server_listens_there() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut fixture = Fixture::start(&lab, "port", |cluster| cluster.timing("wan")).await?;
+    for name in fixture.standbys.clone() {
+        let port = lab.port_for(6543)?;
+        let node = fixture.cluster.node_mut(&name);
+        let Some(postgres) = &mut node.config.postgres else {
+            anyhow::bail!("{name} has no server");
+        };
+        postgres.listen.set_port(port);
+        postgres.advertise.set_port(port);
+        node.signal_agent(Signal::SIGTERM)?;
+        node.start().await?;
+        wait_for_value(node.pg_address()?, "SHOW port", &port.to_string()).await?;
+        let dsn = fixture.cluster.pgctl_ok(&["dsn"]).await?;
+        ensure!(dsn.contains(&port.to_string()), "{dsn}");
+        fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    }
+    fixture.finish().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_configuration_check_rejects_a_changed_node_name() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "renamed").data_nodes(1).build()?;
