@@ -13,8 +13,17 @@ const MAX_COPY_RETRY_DELAY: Duration = Duration::from_secs(30);
 impl NodeView<'_> {
     /// Like `may_retry`, with an exponential backoff for copies.
     pub(super) fn may_copy(&self) -> Result<(), MonoTime> {
-        // The delay doubles with each failure after the first. The limit on the doublings keeps the shift small.
-        let doublings = self.memory.jobs_failed.saturating_sub(1).min(8);
+        self.may_copy_from_one_of(1)
+    }
+
+    /// Like `may_copy`, if `servers` are tried in turn. The backoff applies only after all of them have failed.
+    pub(super) fn may_copy_from_one_of(&self, servers: u32) -> Result<(), MonoTime> {
+        let (failures, servers) = (self.memory.jobs_failed, servers.max(1));
+        if !failures.is_multiple_of(servers) {
+            return self.may_retry();
+        }
+        // The delay doubles with each round after the first. The limit on the doublings keeps the shift small.
+        let doublings = (failures / servers).saturating_sub(1).min(8);
         let pause = JOB_RETRY_DELAY
             .saturating_mul(1 << doublings)
             .min(MAX_COPY_RETRY_DELAY);

@@ -74,7 +74,13 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         );
         return Some(Decision::wait("holder-has-no-address", reason));
     };
-    Some(decide_for_server(view, leader, &source_upstream, conf))
+    Some(decide_for_server(
+        view,
+        leader,
+        &following.site,
+        &source_upstream,
+        conf,
+    ))
 }
 
 /// Chooses the action from the server's state. `conf` is the configuration that it should have, and `source_upstream`
@@ -82,6 +88,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
 fn decide_for_server(
     view: &NodeView<'_>,
     leader: NodeId,
+    site: &SourceSite,
     source_upstream: &Upstream,
     conf: Conf,
 ) -> Decision<NodeAction> {
@@ -90,7 +97,7 @@ fn decide_for_server(
         return set_data_aside(source_upstream, super::REINIT_REQUESTED.to_owned());
     }
     match &view.pg.server {
-        Server::NoData => copy_data_directory(view, leader, source_upstream),
+        Server::NoData => copy_data_directory(view, leader, site, source_upstream),
         Server::Down => start_or_repair(view, source_upstream, conf),
         Server::Standby(_) if view.conf.as_ref() != Some(&conf) => Decision::execute(
             "follow-the-other-site",
@@ -203,6 +210,10 @@ fn missed_wal_end(view: &NodeView<'_>, source: &Upstream) -> Option<Lsn> {
 
 /// Keeps the current server while it streams or has missed WAL to send, and otherwise tries each in turn.
 fn source_server_index(view: &NodeView<'_>, site: &SourceSite) -> usize {
+    // The time between two copies varies, so counting it could skip the primary in every round.
+    if view.pg.server == Server::NoData && view.memory.job_failed_at.is_some() {
+        return usize::try_from(view.memory.jobs_failed).unwrap_or(0) % site.servers.len().max(1);
+    }
     let waited = view.without_stream_for();
     if let Some(current) = view.conf.as_ref().and_then(|conf| conf.upstream.as_ref())
         && (waited < SOURCE_SERVER_TIMEOUT || missed_wal_end(view, current).is_some())
@@ -222,9 +233,12 @@ fn source_server_index(view: &NodeView<'_>, site: &SourceSite) -> usize {
 fn copy_data_directory(
     view: &NodeView<'_>,
     leader: NodeId,
+    site: &SourceSite,
     source_upstream: &Upstream,
 ) -> Decision<NodeAction> {
-    if let Err(at) = view.may_copy() {
+    // Only the source's primary can be copied, and it can be any of the servers.
+    let servers = if leader == view.me { site.servers.len() } else { 1 };
+    if let Err(at) = view.may_copy_from_one_of(u32::try_from(servers).unwrap_or(u32::MAX)) {
         return wait_after_failed_job(view).recheck_at(at, "try to copy again");
     }
     let epoch = view.state.epoch;

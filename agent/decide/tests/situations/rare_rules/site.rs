@@ -59,6 +59,33 @@ fn only_the_standby_leader_copies_the_source_cluster() {
 }
 
 #[test]
+fn the_standby_leader_tries_every_source_server_before_it_backs_off() {
+    let mut state = following();
+    let hosts = ["a", "b", "c", "d", "e"];
+    state.following.as_mut().expect("a standby cluster").site.servers =
+        hosts.map(|host| (host.to_owned(), 1)).into();
+    let after_failures = |failures, ms_ago: u64| {
+        let mut view = node_view(N1, &state, no_data());
+        view.memory.jobs_failed = failures;
+        view.memory.job_failed_at = Some(MonoTime(NOW.0 - ms_ago));
+        view.memory.not_streaming_since = Some(MonoTime(NOW.0 - 100 * u64::from(failures)));
+        view
+    };
+    assert_eq!(
+        agent_decide::node::decide(&after_failures(50, 2_000)).rule,
+        "job-failed"
+    );
+    for (failures, host) in (50..).zip(hosts) {
+        let view = after_failures(failures, if failures == 50 { 30_000 } else { 2_000 });
+        let action = node_action(&view, "copy-from-the-other-site");
+        assert!(
+            matches!(&action, NodeAction::Copy { from, .. } if from.host == host),
+            "{action:?}"
+        );
+    }
+}
+
+#[test]
 fn only_the_standby_leader_streams_from_the_source_cluster() {
     let state = following();
     for (node, host, outside) in [(N1, "a", true), (N2, "n1", false)] {
