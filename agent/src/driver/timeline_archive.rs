@@ -7,7 +7,8 @@ use super::state::BackgroundTask;
 use agent_core::cluster::ClusterState;
 use std::sync::Arc;
 
-/// Once per epoch and agent start: completes the timeline history in the operator's WAL archive.
+/// Once per epoch and agent start: queues the last segments of earlier timelines that no server has queued, and
+/// completes the timeline history in the operator's WAL archive.
 pub(super) fn archive_history(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState) {
     let (epoch, current) = (state.epoch, state.timeline);
     if !node.gate_open(epoch) || node.lock_state().primary.history_archived == Some(epoch) {
@@ -18,6 +19,7 @@ pub(super) fn archive_history(node: &Arc<Node>, server: &ManagedServer, state: &
     let first = first.map_or(current, |position| position.timeline);
     let (instance, task_node) = (server.instance.clone(), node.clone());
     spawn_background(node, BackgroundTask::ArchiveHistory, async move {
+        instance.wal_archiver().archive_switched_segments(current).await?;
         instance
             .wal_archiver()
             .archive_history_files(first, current)

@@ -343,7 +343,7 @@ impl WalArchiver<'_> {
     }
 
     /// Without a signal, the archiver scans its queue once a minute.
-    fn wake_archiver(self) {
+    pub(super) fn wake_archiver(self) {
         for process in self.instance.target().processes().unwrap_or_default() {
             if process.is_auxiliary() && process.title().contains(": archiver") {
                 // An archiver that has just exited is restarted and scans the queue anyway.

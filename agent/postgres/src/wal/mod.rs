@@ -9,6 +9,7 @@ pub(crate) mod fork_segments;
 pub(crate) mod history_archiving;
 pub(crate) mod history_files;
 mod later_timelines;
+mod switched_segments;
 pub(crate) mod timeline_marks;
 pub(crate) mod timelines;
 pub(crate) mod wal_backlog;
