@@ -7,13 +7,14 @@
 //! Each test runs a few rounds. `PGCTL_TEST_ROUNDS` and `PGCTL_TEST_FAILOVERS` raise the number, and `PGCTL_TEST_SEED`
 //! changes the seed.
 
-use crate::archive::{RestoreHost, create_repository_dir};
-use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
+use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use anyhow::{Context, Result, bail, ensure};
 use lab::{Cluster, Lab, Mono, sql, wait_until};
 use nix::sys::signal::Signal;
 use scripted_store::{Behavior, ScriptedStore};
 use serde_json::Value;
+use std::net::SocketAddr;
 use std::process::Output;
 use std::time::Duration;
 use test_support::Rng;
@@ -354,4 +355,74 @@ async fn restore_is_complete_after_each_failover() -> Result<()> {
     }
     fixture.finish().await?;
     Ok(())
+}
+
+/// Sends `signal` to the server's processes of type `backend_type`.
+async fn signal_backends(server: SocketAddr, backend_type: &str, signal: &str) -> Result<()> {
+    let pids = format!("SELECT pid FROM pg_stat_activity WHERE backend_type = '{backend_type}'");
+    let statement = format!("COPY ({pids}) TO PROGRAM 'kill -{signal} $(cat)'");
+    sql::query(server, &statement).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_that_is_lost_during_a_wal_switch_leaves_no_gap() -> Result<()> {
+    let lab = Lab::new()?;
+    let repository = create_repository_dir(&lab)?;
+    let builder = Cluster::builder(&lab, "switch").repository(&repository);
+    let mut cluster = builder.timing("wan").build()?;
+    let (first, address) = start_with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    // The socket buffers of new connections cannot hold the unused rest of a segment.
+    let segment_start = sql::value(address, "SELECT pg_current_wal_lsn()").await?;
+    let caught_up = format!("SELECT count(*) FROM pg_stat_replication WHERE flush_lsn >= '{segment_start}'");
+    wait_for_value(address, &caught_up, "2").await?;
+    sql::query(
+        address,
+        "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_replication",
+    )
+    .await?;
+    wait_for_value(address, &caught_up, "2").await?;
+    sql::query(address, "INSERT INTO goods VALUES (1001)").await?;
+    let standbys = Vec::from_iter(cluster.pg_addresses().into_iter().filter(|it| *it != address));
+
+    // The standbys receive the switch record, but not the end of its segment.
+    signal_backends(address, "archiver", "STOP").await?;
+    for standby in &standbys {
+        signal_backends(*standby, "walreceiver", "STOP").await?;
+    }
+    let switch = sql::value(address, "SELECT pg_switch_wal()").await?;
+    let sent = format!("SELECT count(*) FROM pg_stat_replication WHERE sent_lsn >= '{switch}'");
+    wait_for_value(address, &sent, "2").await?;
+    signal_backends(address, "walsender", "STOP").await?;
+    for standby in &standbys {
+        signal_backends(*standby, "walreceiver", "CONT").await?;
+    }
+    for standby in &standbys {
+        let skipped = "SELECT pg_last_wal_replay_lsn() > pg_last_wal_receive_lsn()";
+        wait_for_value(*standby, skipped, "t").await?;
+    }
+    cluster.node_mut(&first).power_off()?;
+
+    let second = cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
+    sql::query(
+        cluster.node(&second).pg_address()?,
+        "INSERT INTO goods VALUES (1002)",
+    )
+    .await?;
+    wait_until_archived(&cluster, &second).await?;
+    let host = RestoreHost::new(&lab, &cluster, "target").await?;
+    host.restore(&[])?;
+    host.start().await?;
+    wait_for_value(host.address, "SELECT count(*) FROM goods", "1002").await?;
+
+    // The former primary's copy of the segment, whose unused rest differs, is no conflict.
+    cluster.node_mut(&first).start().await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let queued = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
+    wait_for_value(address, queued, "0").await?;
+    let config = cluster.config_path("n1");
+    cluster
+        .pgctl_ok(&["backup", "verify", "--config", &config])
+        .await
+        .map(drop)
 }
