@@ -13,13 +13,13 @@
 //! streaming. `observed` takes a server's state, and the state and timeline in its control file. `view.memory.round`
 //! holds the pledges that the coordinator has collected so far.
 
+mod starts;
+
 use crate::fixtures::{
     N1, N2, N3, NOW, SYSTEM, at, bootstrapped, coordinator_view, down, healthy_holder, observed, pledged_at,
     primary, report, request, round, serving, standby,
 };
-use agent_core::cluster::{
-    Cause, ClusterState, Command, EpochChange, PastRestore, Pause, SwitchoverPhase, SyncMode,
-};
+use agent_core::cluster::{Cause, ClusterState, Command, EpochChange, Pause, SwitchoverPhase, SyncMode};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::{FenceReceipt, NodeReport, Server};
@@ -193,52 +193,6 @@ fn promotes_most_advanced_node() {
     assert_eq!((change.to, change.cause), (N3, Cause::Failover));
     // The new primary's commits wait for one standby (`k`), out of a set of one.
     assert_eq!((change.sync.k, change.sync.members.len()), (1, 1));
-}
-
-/// Returns the view after all servers were shut down cleanly, have started as standbys, and have pledged.
-fn after_a_clean_stop(state: &ClusterState) -> CoordinatorView<'_> {
-    let nodes = [N1, N2, N3];
-    let reports = nodes.map(|node| report(node, standby(at(2, 300), false)));
-    let mut view = coordinator_view(N2, state, reports.into());
-    view.memory.receipt = Some(FenceReceipt {
-        clean_end: Some(at(2, 300)),
-        ..receipt()
-    });
-    view.memory.round = Some(round(2, &nodes.map(|node| (node, pledged_at(2, 300)))));
-    view
-}
-
-#[test]
-fn the_start_of_a_stopped_cluster_has_its_own_cause() {
-    for (level, cause) in [(5, Cause::Switchover), (6, Cause::Start)] {
-        let mut state = serving(SyncMode::Quorum);
-        state.level = level;
-        let mut view = after_a_clean_stop(&state);
-        view.memory.was_stopped = true;
-        let change = granted(assert_rule(&view, "grant-epoch"));
-        assert_eq!((change.to, change.cause), (N1, cause));
-    }
-}
-
-#[test]
-fn the_end_of_an_aborted_restore_is_a_failover_only_if_the_primary_changes() {
-    for (level, cause) in [(5, Cause::Failover), (6, Cause::Start)] {
-        let mut state = serving(SyncMode::Quorum);
-        state.level = level;
-        state.restores.past.push(PastRestore {
-            id: request("restore"),
-            node: N2,
-            committed: false,
-            at: WallTime(1),
-            message: String::new(),
-        });
-        let change = granted(assert_rule(&after_a_clean_stop(&state), "grant-epoch"));
-        assert_eq!((change.to, change.cause), (N1, cause));
-
-        let view = after_the_fence(&state, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 301))]);
-        let change = granted(assert_rule(&view, "grant-epoch"));
-        assert_eq!((change.to, change.cause), (N3, Cause::Failover));
-    }
 }
 
 #[test]

@@ -14,6 +14,7 @@ mod fixture;
 mod interruptions;
 mod limits;
 mod problems;
+mod standby_names;
 
 use crate::*;
 use agent_core::cluster::Pause;
