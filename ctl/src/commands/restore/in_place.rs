@@ -7,6 +7,7 @@
 //! progress.
 
 mod agents;
+mod unstopped;
 
 use super::request::{InPlaceAction, InPlaceRequest, Target};
 use crate::commands::backup::schedule;
@@ -31,7 +32,9 @@ use proto::archive::{RestoreClusterReply, RestoreClusterRequest};
 use proto::control::{Cluster, Member};
 use proto::procedure::Kind;
 use repository::RecoveryTarget;
+use serde::Serialize;
 use std::time::{Duration, Instant};
+use unstopped::UnstoppedNode;
 
 const POLL: Duration = Duration::from_millis(500);
 /// How long the agents may be unreachable while the restore is followed.
@@ -59,7 +62,9 @@ pub async fn run(globals: &Globals, request: &InPlaceRequest) -> Result<(), Fail
         }
     }
     match request.action {
-        InPlaceAction::Begin { .. } | InPlaceAction::Status => show(globals.output, &status),
+        InPlaceAction::Begin { .. } | InPlaceAction::Status => {
+            show(globals.output, &status, &cluster.members)
+        }
         InPlaceAction::Step => {
             preflight.print();
             step(globals, &request.target, &session, &cluster).await
@@ -328,7 +333,12 @@ async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Resu
                     return Err(Failure::refused("restore-ended", message));
                 }
                 if !is_moving_to_target(&status) {
-                    return show(globals.output, &status);
+                    // `cluster` has the members' states from before the restore or the step.
+                    let members = match session.cluster().await {
+                        Ok(current) => current.members,
+                        Err(_) => unstopped::with_unknown_states(&cluster.members),
+                    };
+                    return show(globals.output, &status, &members);
                 }
                 let restore = procedure::newest(session, Kind::Restore).await;
                 if let Some(progress) = restore.and_then(|restore| restore.progress) {
@@ -391,11 +401,23 @@ fn last_commit(reply: &RestoreClusterReply) -> String {
     )
 }
 
+/// The JSON form of the status.
+#[derive(Serialize)]
+struct StatusReport<'a> {
+    #[serde(flatten)]
+    reply: &'a RestoreClusterReply,
+    unstopped_nodes: &'a [UnstoppedNode],
+}
+
 /// Prints the status. In the reply, `trouble` is the current error, `last` is the outcome of the previous restore, and
 /// `next` tells the user what to do next. Text fields that do not apply are empty.
-fn show(format: Format, reply: &RestoreClusterReply) -> Result<(), Failure> {
+fn show(format: Format, reply: &RestoreClusterReply, members: &[Member]) -> Result<(), Failure> {
+    let unstopped_nodes = unstopped::find(reply, members);
     if format == Format::Json {
-        return output::json(reply);
+        return output::json(&StatusReport {
+            reply,
+            unstopped_nodes: &unstopped_nodes,
+        });
     }
     let mut lines = Vec::new();
     if reply.phase.is_empty() {
@@ -419,6 +441,7 @@ fn show(format: Format, reply: &RestoreClusterReply) -> Result<(), Failure> {
     if !reply.trouble.is_empty() {
         lines.push(format!("error     {}", reply.trouble));
     }
+    lines.extend(unstopped::describe(&unstopped_nodes));
     if !reply.last.is_empty() {
         lines.push(format!("previous  {}", reply.last));
     }

@@ -450,6 +450,33 @@ async fn aborted_restore_leaves_data_unchanged() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_names_an_unreachable_standby() -> Result<()> {
+    let lab = Lab::new()?;
+    let repository = create_repository_dir(&lab)?;
+    let mut fixture = RestoreFixture::start_for_failovers(&lab, "unstopped", &repository).await?;
+    let lost = if fixture.primary == "n3" { "n2" } else { "n3" };
+    fixture.cluster.node_mut(lost).power_off()?;
+    // The lost node may have been the Raft leader.
+    wait_until("the agents respond", RECOVERY_TIMEOUT, || async {
+        ensure!(fixture.raft_leader().await? != lost, "{lost} is the Raft leader");
+        Ok(())
+    })
+    .await?;
+    let begin = ["restore", "--in-place", "--yes", "--to-name", RESTORE_POINT];
+    let output = fixture.cluster.pgctl_ok(&begin).await?;
+    ensure!(output.contains(&format!("node \"{lost}\"")), "{output}");
+    wait_until("only the lost node is named", RECOVERY_TIMEOUT, || async {
+        let status = fixture.restore(&["--status"]).await?;
+        let nodes = &status["unstopped_nodes"];
+        ensure!(nodes[0]["name"] == lost && nodes[1].is_null(), "{status}");
+        Ok(())
+    })
+    .await?;
+    fixture.cluster.node_mut(lost).start().await?;
+    fixture.abort().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
     let lab = Lab::new()?;
     let repository = create_repository_dir(&lab)?;
