@@ -16,7 +16,7 @@ use agent_core::cluster::{ClusterState, Command, SiteCommand, SourceSite};
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::view::{ClusterView, Server, StandbyView};
 use agent_ports::{source_conninfo, wall_time};
-use handover::{check_other_site_keeps_up, verify_handover};
+use handover::{check_new_source, check_other_site_keeps_up, verify_handover};
 use pg_formats::Position;
 use promotion::check_promotion;
 use proto::control as wire;
@@ -51,9 +51,12 @@ pub(super) async fn handle_command(
         SiteCommand::TakeOver
     } else {
         let site = parse_site(message)?;
-        // A cluster that already follows a site has no writes to hand over.
-        if needs_checks && state.following.is_none() {
-            check_other_site_keeps_up(service, &state, &site).await?;
+        if needs_checks {
+            match &state.following {
+                None => check_other_site_keeps_up(service, &state, &site).await?,
+                // A cluster that already follows a site has no writes to hand over.
+                Some(following) => check_new_source(service, &following.site, &site).await?,
+            }
         }
         SiteCommand::Follow { site }
     };

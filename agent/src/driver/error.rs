@@ -28,6 +28,11 @@ pub(super) enum PerformError {
     KernelLease(#[from] PacketFilterError),
     #[error(transparent)]
     Restore(PortError),
+    #[error(
+        "the data directory is kept, because no server of the source cluster responds as a primary; if the \
+         source is a standby cluster too, run \"pgctl site promote\" on one of the two"
+    )]
+    NoSourcePrimary,
     #[error("a repository is missing")]
     NoRepository,
     #[error("the cluster's system identifier is missing")]

@@ -11,6 +11,7 @@ use super::node::{ManagedServer, Node};
 use super::node_loop::view;
 use agent_core::cluster::ClusterState;
 use agent_core::restorable_backup::RestorableBackup;
+use agent_core::site_handover::has_only_standbys;
 use agent_core::view::Upstream;
 use agent_decide::node::{CopySources, copy_sources};
 use agent_ports::ReinitPlan;
@@ -32,6 +33,9 @@ pub(super) async fn check_reinit(
     let mut sources = current_sources(node, server, backup)?;
     // Whatever the copy is made from, the standby must then stream from this server.
     let upstream = inspect_upstream(instance, &mut sources).await?;
+    if sources.upstream.1.outside {
+        reject_source_without_primary(node, instance).await?;
+    }
     let reuses_data = !delete_old_data && instance.data_directory().is_worth_reusing().await;
     let source = choose_source(node, instance, &sources, &upstream, reuses_data).await?;
     let content = upstream.content().await?;
@@ -43,6 +47,19 @@ pub(super) async fn check_reinit(
         check_safe_to_delete(node, server, &sources.upstream.1).await?;
     }
     Ok(ReinitPlan { old, source })
+}
+
+/// Fails if the source cluster responds only with standbys, because the standby leader can copy only a primary.
+async fn reject_source_without_primary(node: &Node, instance: &Instance) -> Result<(), PerformError> {
+    let state = node.consensus.state();
+    let Some(following) = &state.following else {
+        return Ok(());
+    };
+    let probed = Box::pin(instance.remote_servers().probe_site(&following.site)).await;
+    match has_only_standbys(&probed) {
+        true => Err(PerformError::NoSourcePrimary),
+        false => Ok(()),
+    }
 }
 
 /// Inspects the first upstream that responds, and makes it that of `sources`. Otherwise returns the first error.

@@ -169,6 +169,35 @@ pub fn has_primary(system_id: SystemId, others: &[RemoteServer]) -> bool {
         .any(|server| server.state == RemoteState::Primary { system_id })
 }
 
+/// Returns whether a server of the other site is known to be a standby, and none to be a primary.
+#[must_use]
+pub fn has_only_standbys(others: &[RemoteServer]) -> bool {
+    let mut states = others.iter().map(|server| &server.state);
+    states
+        .clone()
+        .any(|state| matches!(state, RemoteState::Standby { .. }))
+        && !states.any(|state| matches!(state, RemoteState::Primary { .. }))
+}
+
+/// Returns whether every server of the other site is known to be a standby that pgctl does not promote automatically.
+/// A server can have several results, one from each node that has probed it.
+#[must_use]
+pub fn is_standby_site(others: &[RemoteServer]) -> bool {
+    let stays_standby = |server: &RemoteServer| {
+        others.iter().any(|other| {
+            other.address == server.address
+                && matches!(
+                    other.state,
+                    RemoteState::Standby {
+                        may_fail_over: false,
+                        ..
+                    }
+                )
+        })
+    };
+    has_only_standbys(others) && others.iter().all(stays_standby)
+}
+
 /// Checks that a standby of the other site has this cluster's WAL up to `ours`.
 ///
 /// # Errors
@@ -191,5 +220,42 @@ pub fn has_received(system: SystemId, ours: Position, others: &[RemoteServer]) -
         Some(theirs) if is_behind(theirs, ours) => Err(Obstacle::SuccessorBehind { theirs, ours }),
         Some(_) => Ok(()),
         None => Err(others.iter().find_map(unknown).unwrap_or(Obstacle::NoSuccessor)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pg_formats::{Lsn, TimelineId};
+
+    #[test]
+    fn a_source_that_is_down_or_between_primaries_is_no_standby_site() {
+        let system_id = SystemId(1);
+        let standby = |may_fail_over| RemoteState::Standby {
+            system_id,
+            position: Position {
+                timeline: TimelineId(1),
+                lsn: Lsn(1),
+            },
+            may_fail_over,
+        };
+        for (a, b, expected) in [
+            (standby(false), standby(false), (true, true)),
+            (standby(true), standby(true), (true, false)),
+            (standby(false), RemoteState::Unreachable, (true, false)),
+            (standby(false), RemoteState::Primary { system_id }, (false, false)),
+            (RemoteState::Stopped, RemoteState::Unreachable, (false, false)),
+        ] {
+            let servers = [("a", a), ("b", b)].map(|(address, state)| RemoteServer {
+                address: address.to_owned(),
+                state,
+            });
+            assert_eq!(
+                (has_only_standbys(&servers), is_standby_site(&servers)),
+                expected,
+                "{servers:?}"
+            );
+        }
+        assert!(!is_standby_site(&[]));
     }
 }

@@ -30,7 +30,7 @@ pub struct StreamingDiagnosis {
     /// The replay progress of a server that does not accept connections yet.
     #[serde(default)]
     pub replays: Option<ReplayProgress>,
-    /// The upstream's end of WAL, if the upstream is able to stream and its cluster has become a standby cluster.
+    /// The upstream's end of WAL, if its cluster has become a standby cluster, and it can stream or has diverged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub demoted_source_end: Option<Lsn>,
 }

@@ -60,6 +60,28 @@ pub(super) async fn check_other_site_keeps_up(
     }
 }
 
+/// Runs before a standby cluster changes its source from `current` to `new`. Fails if `new` has only standbys, from
+/// which the standby leader cannot stream.
+pub(super) async fn check_new_source(
+    service: &ControlService,
+    current: &SourceSite,
+    new: &SourceSite,
+) -> Result<(), Status> {
+    // During a handover the current source is a standby cluster too, and the command may be repeated.
+    let is_same_site = new.servers.iter().any(|server| current.servers.contains(server));
+    if is_same_site || !site_handover::is_standby_site(&service.server.probe_site(new.clone()).await) {
+        return Ok(());
+    }
+    Err(conflict(
+        "source-is-standby",
+        format!(
+            "cannot follow {new}: every server is a standby, and a standby cluster streams only from a primary"
+        ),
+        "Specify the servers of the primary cluster, or promote the other cluster first. If it is about to be \
+         promoted, use --force.",
+    ))
+}
+
 /// The other site's progress in receiving this cluster's WAL.
 struct CatchUp {
     started: Instant,

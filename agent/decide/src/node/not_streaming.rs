@@ -14,6 +14,11 @@ use agent_core::reason::Reason;
 use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState, waits_for_wal};
 use agent_core::view::Server;
 
+/// The hint for a standby cluster whose source has no writable primary.
+pub(super) const SOURCE_NEEDS_PRIMARY: &str = "Streaming starts when the source cluster has a writable primary. If the \
+    source is a standby cluster too, run \"pgctl site promote\" on one of the two, or follow the primary cluster \
+    instead.";
+
 /// The remedy for a standby that does not stream, least disruptive first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Remedy {
@@ -220,7 +225,7 @@ fn standby_or_slot_remedy(view: &NodeView<'_>, diagnosis: &StreamingDiagnosis, n
     {
         return Remedy::Wait(check::STANDBY_STREAMS.waiting(
             format!("upstream \"{name}\" belongs to a standby cluster, and has no further WAL"),
-            "The standby connects as soon as the source cluster has a writable primary.",
+            SOURCE_NEEDS_PRIMARY,
         ));
     }
     let slot = view.conf.as_ref().and_then(|conf| conf.slot.clone());

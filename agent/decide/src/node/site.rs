@@ -7,7 +7,7 @@
 //! The labels of decisions and checks are part of the public API. In them, `other-site` means the source cluster,
 //! `line` means timeline history and `came-off` means succeeded.
 
-use super::not_streaming::{self, Remedy};
+use super::not_streaming::{self, Remedy, SOURCE_NEEDS_PRIMARY};
 use super::{Conf, Decision, NodeAction, NodeView};
 use crate::Poll;
 use agent_core::catalog::check;
@@ -74,13 +74,17 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         );
         return Some(Decision::wait("holder-has-no-address", reason));
     };
-    Some(decide_for_server(
-        view,
-        leader,
-        &following.site,
-        &source_upstream,
-        conf,
-    ))
+    // A stream from another standby cluster ends at `missed_wal_end`, so it must not look like healthy replication.
+    let fetches_wal = |conf: &Conf| conf.missed_wal_end.is_some();
+    let is_fetching = fetches_wal(&conf) || view.conf.as_ref().is_some_and(fetches_wal);
+    let decision = decide_for_server(view, leader, &following.site, &source_upstream, conf);
+    if is_fetching && decision.reasons.is_empty() {
+        return Some(decision.with_reason(check::STANDBY_STREAMS.waiting(
+            "the source is a standby cluster too, so its WAL is fetched only at intervals",
+            SOURCE_NEEDS_PRIMARY,
+        )));
+    }
+    Some(decision)
 }
 
 /// Chooses the action from the server's state. `conf` is the configuration that it should have, and `source_upstream`
@@ -201,7 +205,10 @@ fn missed_wal_end(view: &NodeView<'_>, source: &Upstream) -> Option<Lsn> {
         return None;
     }
     let end = match &view.pg.not_streaming {
-        Some(diagnosis) if diagnosis.answer.is_some() => diagnosis.demoted_source_end,
+        Some(diagnosis) if diagnosis.answer.is_some() => {
+            let can_stream = diagnosis.answer == Some(UpstreamAnswer::Streams);
+            diagnosis.demoted_source_end.filter(|_| can_stream)
+        }
         // A standby that streams is not diagnosed.
         _ => conf.missed_wal_end,
     };
@@ -365,13 +372,22 @@ fn restore_streaming(
 ) -> Decision<NodeAction> {
     let waited = view.without_stream_for();
     // `answer` is the result of the agent's test connection to the upstream.
-    let answer = view
-        .pg
-        .not_streaming
-        .as_ref()
-        .and_then(|found| found.answer.as_ref());
+    let diagnosis = view.pg.not_streaming.as_ref();
+    let answer = diagnosis.and_then(|found| found.answer.as_ref());
 
     if let Some(UpstreamAnswer::Diverged { at }) = answer {
+        // Neither cluster has a primary, so only an operator can choose the history that survives.
+        if diagnosis.is_some_and(|found| found.demoted_source_end.is_some()) {
+            let reason = check::STANDBY_STREAMS.blocked(
+                format!(
+                    "upstream \"{upstream_name}\" belongs to a standby cluster, and its timeline history has \
+                     diverged from this cluster's"
+                ),
+                "Run \"pgctl site promote\" on the cluster whose commits you want to keep, with --force if it is \
+                 behind the other. The other cluster is then rewound.",
+            );
+            return Decision::wait("not-streaming", reason);
+        }
         let epoch = view.state.epoch;
         let reason = check::STANDBY_IS_ON_THE_LINE.waiting(format!(
                 "this standby's WAL ends at {}, but upstream \"{upstream_name}\" forked off that timeline at {at}",
@@ -429,7 +445,7 @@ fn apply_remedy(
                     "not streaming from upstream \"{upstream_name}\" for {} s",
                     waited.as_secs()
                 ),
-                "The standby connects as soon as the source cluster has a writable primary.",
+                SOURCE_NEEDS_PRIMARY,
             ),
         ),
     }

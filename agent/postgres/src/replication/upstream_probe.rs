@@ -59,9 +59,11 @@ impl StreamInspector<'_> {
                 Some(server_version) => self.outdated_binaries(server_version).await,
                 None => None,
             };
-            if request.upstream.outside {
-                findings.demoted_source_end = Box::pin(self.demoted_source_end(&request.upstream)).await;
-            }
+        }
+        if request.upstream.outside
+            && matches!(answer, UpstreamAnswer::Streams | UpstreamAnswer::Diverged { .. })
+        {
+            findings.demoted_source_end = Box::pin(self.demoted_source_end(&request.upstream)).await;
         }
         findings.answer = Some(answer);
         findings

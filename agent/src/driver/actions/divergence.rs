@@ -45,7 +45,8 @@ pub(super) async fn stop_diverged(
     source: &Upstream,
 ) -> Result<(), PerformError> {
     if !node.may_have_discarded_commits() {
-        server.instance.remote_servers().check_source(source).await?;
+        let source = require_source_primary(node, server, source.clone()).await?;
+        server.instance.remote_servers().check_source(&source).await?;
     }
     node.record(Outcome::FoundDiverged(epoch));
     node.mark_history_unknown().await?;
@@ -84,9 +85,13 @@ pub(super) async fn forget_later_timelines(
     Ok(())
 }
 
-/// In a standby cluster, replaces `from` by the primary of the source cluster, if that responds. A standby's control
-/// file stays on the old timeline until its next restartpoint, so `pg_rewind` would find nothing to do.
-async fn prefer_source_primary(node: &Node, server: &ManagedServer, from: Upstream) -> Upstream {
+/// In a standby cluster, replaces `from` by the primary of the source cluster, and fails if none responds. Only a
+/// primary decides which history survives: a standby may itself be waiting to be rewound against this cluster.
+async fn require_source_primary(
+    node: &Node,
+    server: &ManagedServer,
+    from: Upstream,
+) -> Result<Upstream, PerformError> {
     let state = node.consensus.state();
     let Some(site) = state
         .following
@@ -94,13 +99,13 @@ async fn prefer_source_primary(node: &Node, server: &ManagedServer, from: Upstre
         .filter(|_| from.outside)
         .map(|it| &it.site)
     else {
-        return from;
+        return Ok(from);
     };
     let probed = Box::pin(server.instance.remote_servers().probe_site(site)).await;
     let mut servers = site.servers.iter().cloned().zip(probed);
     match servers.find(|(_, it)| matches!(it.state, RemoteState::Primary { .. })) {
-        Some(((host, port), _)) => Upstream { host, port, ..from },
-        None => from,
+        Some(((host, port), _)) => Ok(Upstream { host, port, ..from }),
+        None => Err(PerformError::NoSourcePrimary),
     }
 }
 
@@ -109,7 +114,7 @@ pub(super) async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Res
     let server = server_of(&node)?;
     let mut applied_conf = server.operation_lock.lock().await;
     archive_before_rewind(&node, server).await;
-    let from = prefer_source_primary(&node, server, from).await;
+    let from = require_source_primary(&node, server, from).await?;
     applied_conf.conf = None;
     // If the agent dies during the rewind, its next start must not use the partial result.
     node.record(Outcome::RewindBegan);

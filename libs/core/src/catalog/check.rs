@@ -251,7 +251,8 @@ entries! {
     STANDBY_IS_ON_THE_LINE = "standby-is-on-the-line", [Wait(90)];
     /// The standby is streaming from the primary. See the other blocked checks. The agent reinitializes the standby
     /// only if that fixes the cause, such as unavailable WAL. After 60 s, it restarts a standby that waits for WAL
-    /// without requesting it, as PostgreSQL does at a damaged record.
+    /// without requesting it, as PostgreSQL does at a damaged record. If the source of a standby cluster is a standby
+    /// cluster too, promote one of the two, or follow the primary cluster.
     STANDBY_STREAMS = "standby-streams", [Wait(90), Manual];
     /// The agent can write to its state directory, whose volume has free space. Free space, or correct the permissions.
     /// This is a [takeover check](monitoring.md#takeover-checks).

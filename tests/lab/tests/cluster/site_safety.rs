@@ -168,6 +168,40 @@ async fn a_broken_stream_does_not_allow_a_promotion_while_the_primary_answers() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn diverged_sites_that_follow_each_other_keep_their_data_until_one_is_promoted() -> Result<()> {
+    let lab = Lab::new()?;
+    let (east, west) = two_sites(&lab, |cluster| cluster).await?;
+    // A standby cluster is refused as a new source. This cluster's own server is one.
+    let follow_standby = ["site", "follow", &conninfo(&west), "--yes"];
+    expect_error_id(&west, &follow_standby, "source-is-standby", &[]).await?;
+
+    west.pgctl_ok(&[&PROMOTE[..], &["--force"]].concat()).await?;
+    sql::query(server(&east), "INSERT INTO goods VALUES (-1)").await?;
+    sql::query(server(&west), "INSERT INTO goods VALUES (1001), (1002)").await?;
+    let (from_east, from_west) = (conninfo(&east), conninfo(&west));
+    let follow_east = ["site", "follow", &from_east, "--yes", "--force"];
+    let follow_west = ["site", "follow", &from_west, "--yes", "--force"];
+    tokio::try_join!(east.pgctl_ok(&follow_west), west.pgctl_ok(&follow_east))?;
+    // This outlasts the delay before a rewind.
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    for (cluster, rows) in [(&east, "1001"), (&west, "1002")] {
+        wait_for_value(server(cluster), COUNT, rows).await?;
+        wait_until("the status names the divergence", RECOVERY_TIMEOUT, || async {
+            let status = cluster.pgctl(&["status", "-o", "json"]).await?;
+            let text = String::from_utf8_lossy(&status.stdout);
+            ensure!(
+                text.contains("has diverged") && text.contains("pgctl site promote"),
+                "{status:?}"
+            );
+            Ok(())
+        })
+        .await?;
+    }
+    west.pgctl_ok(&PROMOTE).await?;
+    wait_for_value(server(&east), COUNT, "1002").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_does_not_bootstrap_from_the_standby_of_an_external_primary() -> Result<()> {
     let lab = Lab::new()?;
     let primary = PlainServer::new(&lab, "external").await?;

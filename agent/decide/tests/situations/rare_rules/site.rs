@@ -130,8 +130,45 @@ fn the_standby_leader_streams_from_a_demoted_source_only_until_it_has_its_wal() 
         view.conf = Some(fetching.clone());
         view
     };
-    assert_node(&streaming_at(399), "streaming", &[]);
-    assert_node(&streaming_at(400), "follow-the-other-site", &configure(ordinary));
+    // Such a stream is never reported as healthy.
+    for decision in [
+        assert_node(&streaming_at(399), "streaming", &[]),
+        assert_node(&streaming_at(400), "follow-the-other-site", &configure(ordinary)),
+    ] {
+        assert!(
+            decision
+                .reasons
+                .iter()
+                .any(|it| !it.open && it.id == "standby-streams"),
+            "{decision:?}"
+        );
+    }
+}
+
+#[test]
+fn the_standby_leader_is_not_rewound_against_another_standby_cluster() {
+    let state = following();
+    let mut view = configured_standby(N1, &state, standby(at(2, 300), false));
+    view.memory.not_streaming_since = Some(MonoTime(NOW.0 - 61_000));
+    let diagnosis = |demoted_source_end| StreamingDiagnosis {
+        answer: Some(UpstreamAnswer::Diverged { at: at(2, 200).lsn }),
+        demoted_source_end,
+        ..StreamingDiagnosis::default()
+    };
+    for end in [250, 400] {
+        view.pg.not_streaming = Some(diagnosis(Some(at(3, end).lsn)));
+        let decision = assert_node(&view, "not-streaming", &[]);
+        assert!(
+            decision
+                .reasons
+                .iter()
+                .any(|it| it.next.contains("pgctl site promote")),
+            "{decision:?}"
+        );
+    }
+    view.pg.not_streaming = Some(diagnosis(None));
+    let action = node_action(&view, "stop-to-rewind");
+    assert!(matches!(action, NodeAction::StopDiverged { .. }), "{action:?}");
 }
 
 #[test]
