@@ -102,9 +102,14 @@ async fn require_source_primary(
         return Ok(from);
     };
     let probed = Box::pin(server.instance.remote_servers().probe_site(site)).await;
+    // The agent cannot log in with a key that only OpenSSL reads. `pg_rewind` can, and itself rejects a standby.
+    let is_role_unknown = probed
+        .iter()
+        .any(|it| matches!(it.state, RemoteState::Unknown { .. }));
     let mut servers = site.servers.iter().cloned().zip(probed);
     match servers.find(|(_, it)| matches!(it.state, RemoteState::Primary { .. })) {
         Some(((host, port), _)) => Ok(Upstream { host, port, ..from }),
+        None if is_role_unknown => Ok(from),
         None => Err(PerformError::NoSourcePrimary),
     }
 }
