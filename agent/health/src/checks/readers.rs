@@ -29,6 +29,7 @@ impl RequestContext<'_> {
         }
         let standby = self.standby()?;
         self.accepts_readers()?;
+        self.has_current_history(standby)?;
         if query.streaming {
             self.streams_for_readers(standby)?;
         }
@@ -71,6 +72,18 @@ impl RequestContext<'_> {
         if !self.snapshot.state.serves_reads(self.snapshot.node) {
             return Err(route::TAKES_LOAD
                 .failed("tag \"noloadbalance\" or \"delay\" excludes this node from read load balancing"));
+        }
+        Ok(())
+    }
+
+    /// Checks that the standby has no commits that the cluster has discarded.
+    fn has_current_history(&self, standby: &StandbyView) -> Check {
+        let (state, node) = (&self.snapshot.state, self.snapshot.node);
+        if state.has_abandoned_history(node, standby.position) {
+            return Err(check::STANDBY_IS_ON_THE_LINE.failed(format!(
+                "the standby is at {}, and may have commits that a restore or an accepted loss has discarded",
+                standby.position
+            )));
         }
         Ok(())
     }

@@ -7,6 +7,7 @@
 //! Strings such as `lease-is-held` are the IDs of checks in the public API. Each states the condition that should have
 //! held. The client gate is open once the synchronous standbys have confirmed a write of the primary.
 
+mod abandoned_history;
 mod alerts;
 mod assessment;
 mod bodies;

@@ -144,6 +144,26 @@ impl ClusterState {
             .any(|record| record.epoch > epoch && record.holder == node && Some(position) < record.position)
     }
 
+    /// Returns whether `node`, a standby at `position`, may have commits that an in-place restore or an accepted loss
+    /// has discarded. It keeps them until it is rewound, which needs a running primary.
+    #[must_use]
+    pub fn has_abandoned_history(&self, node: NodeId, position: Position) -> bool {
+        // No grant describes the history of a standby cluster.
+        if self.is_standby_cluster() {
+            return false;
+        }
+        let (mut is_loss_accepted, mut is_past_the_fork) = (false, false);
+        for grant in &self.history {
+            if let Some(fork) = grant.position.filter(|fork| fork.timeline == position.timeline) {
+                is_loss_accepted |= grant.may_have_lost_bytes.is_some();
+                // A later grant on the same timeline replaces the fork point.
+                is_past_the_fork = fork.lsn < position.lsn;
+            }
+        }
+        let was_left = position.timeline < self.timeline;
+        (was_left && is_loss_accepted && is_past_the_fork) || !self.restores.position_counts(node, position)
+    }
+
     /// Returns whether commits that `grant` gave up as lost have come back. That happens if a later lease holder was
     /// still on the earlier timeline, and had more of its WAL. A client may have read those commits, so `grant` proves
     /// nothing.

@@ -1,0 +1,79 @@
+//! Tests that no reader is routed to a standby with commits that the cluster has discarded.
+
+use super::fixture::*;
+use crate::*;
+use agent_core::cluster::{Cause, EpochRecord, RestoredTimeline};
+use agent_core::time::WallTime;
+use agent_core::view::{Server, StandbyView};
+use pg_formats::{Lsn, Position, TimelineId};
+
+/// Returns a position on the parent of the cluster's timeline.
+fn on_parent(lsn: u64) -> Position {
+    Position {
+        timeline: TimelineId(2),
+        lsn: Lsn(lsn),
+    }
+}
+
+fn grant(position: Position, may_have_lost_bytes: Option<u64>) -> EpochRecord {
+    EpochRecord {
+        epoch: Epoch(5),
+        holder: N1,
+        holder_name: "n1".to_owned(),
+        cause: Cause::Failover,
+        why: String::new(),
+        proof: Vec::new(),
+        timeline: TimelineId(3),
+        mark: None,
+        position: Some(position),
+        previous_end: None,
+        granted_at: WallTime(0),
+        opened_at: None,
+        may_have_lost_bytes,
+        stonith: Vec::new(),
+        steps: Vec::new(),
+        stop_reason: None,
+    }
+}
+
+#[track_caller]
+fn assert_readers_get(expected: u16, state: &ClusterState, position: Position) {
+    let standby = StandbyView {
+        position,
+        replay: position.lsn,
+        ..standby_view()
+    };
+    let node = HealthSnapshot {
+        state: Arc::new(state.clone()),
+        ..snapshot(N3, Server::Standby(standby))
+    };
+    for request in ["/replica", "/read-only", "/async", "/replica?lag=1MB"] {
+        assert_status(request, &node, expected);
+    }
+}
+
+#[test]
+fn a_standby_that_missed_a_restore_gets_no_readers() {
+    let mut state = state();
+    state.restores.restored = Some(RestoredTimeline {
+        epoch: Epoch(5),
+        node: N1,
+        timeline: TimelineId(3),
+        position: on_parent(0x500),
+    });
+    assert_readers_get(503, &state, on_parent(0x9000));
+    assert_readers_get(200, &state, at(0x2000));
+}
+
+#[test]
+fn a_standby_with_commits_of_an_accepted_loss_gets_no_readers() {
+    let mut state = state();
+    state.history.extend([grant(on_parent(0x500), Some(1))]);
+    assert_readers_get(503, &state, on_parent(0x9000));
+    assert_readers_get(200, &state, on_parent(0x500));
+    assert_readers_get(200, &state, at(0x2000));
+
+    // The promotion has failed, and a node with all commits has taken over.
+    state.history.extend([grant(on_parent(0x9000), None)]);
+    assert_readers_get(200, &state, on_parent(0x9000));
+}
