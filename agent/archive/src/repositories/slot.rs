@@ -6,7 +6,7 @@
 //! | Closed | No handle and no recent failure | Starts an attempt, and waits for it |
 //! | Opening | `handle` is locked | Waits for the attempt |
 //! | Slow | Also `slow_since`: a caller has timed out | Waits less, by the time since then |
-//! | Failed | `last_failure` within `RETRY_DELAY` | Repeats the error |
+//! | Failed | `last_failure` within `RETRY_DELAY`, and the same key file | Repeats the error |
 //! | Open | A handle for the requested `incarnation` | Returns it, and occasionally rechecks it in the background |
 //!
 //! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier. The slot
@@ -17,6 +17,7 @@ use super::{OpenContext, OpenRepository};
 use crate::cluster_view::ArchiveView;
 use parking_lot::Mutex;
 use repository::{Error, IncarnationKey, Repository, RepositoryConfig};
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -54,6 +55,7 @@ struct OpenFailure {
     message: String,
     /// Whether the encryption key was the cause.
     lacks_key: bool,
+    key_file_changed: Option<(i64, i64)>,
 }
 
 impl RepositorySlot {
@@ -192,24 +194,34 @@ impl RepositorySlot {
         Ok(opened)
     }
 
-    /// Repeats the error of the last attempt to open the repository, until `RETRY_DELAY` has passed.
+    /// Repeats the error of the last attempt to open the repository, until `RETRY_DELAY` has passed or the key file
+    /// has changed.
     fn recent_error(&self) -> Option<Error> {
-        let OpenFailure { at, message, .. } = self.last_failure()?;
-        if at.elapsed() >= RETRY_DELAY {
+        let failure = self.last_failure()?;
+        if failure.at.elapsed() >= RETRY_DELAY || failure.key_file_changed != self.key_file_changed() {
             return None;
         }
+        let message = failure.message;
         // Strip the prefix that the new error adds again.
         let prefix = format!("repository \"{}\": ", self.config.name);
         Some(self.unusable(message.strip_prefix(&prefix).unwrap_or(message.as_str())))
     }
 
+    /// Returns when the key file or its permissions last changed, in seconds and nanoseconds.
+    fn key_file_changed(&self) -> Option<(i64, i64)> {
+        let file = self.config.key_file.as_ref()?.metadata().ok()?;
+        Some((file.ctime(), file.ctime_nsec()))
+    }
+
     /// Records the end of an attempt to open the repository. `error` is `None` if it has succeeded.
     fn record_attempt(&self, error: Option<&Error>) {
+        let key_file_changed = self.key_file_changed();
         let mut status = self.status.lock();
         status.last_failure = error.map(|error| OpenFailure {
             at: Instant::now(),
             message: error.to_string(),
             lacks_key: matches!(error, Error::KeyRejected { .. } | Error::Key { .. }),
+            key_file_changed,
         });
         status.slow_since = None;
         drop(status);
@@ -321,6 +333,21 @@ mod tests {
         });
         assert_eq!(opened.expect("open the repository").len(), 1);
         assert_eq!(repositories.errors(), Vec::<String>::new());
+    }
+
+    #[tokio::test]
+    async fn an_installed_key_is_used_at_once() {
+        let dir = tempfile::tempdir().expect("create a directory");
+        let (mut config, key_file) = (config_in(&dir), dir.path().join("key"));
+        config.repositories[0].key_file = Some(key_file.clone());
+        let repositories = RepositorySet::new(&config, Arc::new(view));
+        let incarnation = IncarnationKey::from_parts("demo", "7");
+        assert!(repositories.open_all(&incarnation).await.is_err());
+        let key = tempfile::NamedTempFile::new_in(&dir).expect("create a private file");
+        std::fs::write(&key, "0f".repeat(32)).expect("write the key");
+        key.persist(&key_file).expect("install the key");
+        let opened = repositories.open_all(&incarnation).await;
+        assert_eq!(opened.expect("open the repository").len(), 1);
     }
 
     #[tokio::test]
