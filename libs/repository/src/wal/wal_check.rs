@@ -7,7 +7,7 @@
 //! passes its unfinished record to the check of the next. The layout is that of `xlog_internal.h` and `xlogrecord.h`.
 
 use crate::wal::wal_records::{
-    ALIGNMENT, FIRST_IS_CONTRECORD, LONG_HEADER_BYTES, SHORT_HEADER_BYTES, record_type,
+    ALIGNMENT, FIRST_IS_CONTRECORD, LONG_HEADER_BYTES, SHORT_HEADER_BYTES, SWITCH, record_type,
 };
 use pg_formats::Lsn;
 use pg_formats::layout::overwrite_contrecord_flag;
@@ -21,9 +21,6 @@ const PAGE_SIZE_OFFSET: usize = 36;
 const RECORD_HEADER_BYTES: usize = 24;
 /// The offset of the CRC, the last field of a record's header.
 const CHECKSUM_OFFSET: usize = 20;
-/// The resource manager ID and record type of a WAL switch (`RM_XLOG_ID`, `XLOG_SWITCH`). The rest of its segment is
-/// never read.
-const SWITCH: (u8, u8) = (0, 0x40);
 
 /// The first position at which recovery would stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -22,6 +22,9 @@ pub(crate) const RMID_OFFSET: usize = 17;
 /// bytes.
 const RECORD_MAX: usize = 1200;
 pub(crate) const ALIGNMENT: usize = 8;
+/// The resource manager ID and record type of a WAL switch (`RM_XLOG_ID`, `XLOG_SWITCH`). The rest of its segment is
+/// never read.
+pub(crate) const SWITCH: (u8, u8) = (0, 0x40);
 /// PostgreSQL's `XLR_BLOCK_ID_*`: the first byte of each subheader, unless that references a data block.
 const ID_TOPLEVEL_XID: u8 = 252;
 const ID_ORIGIN: u8 = 253;
@@ -263,6 +266,10 @@ impl<'a> RecordReader<'a> {
                 return None;
             }
             if let Some(record) = self.read_record(length) {
+                // A standby's copy of the rest of the segment can be that of a recycled file.
+                if record_type(&record.bytes) == Some(SWITCH) {
+                    self.offset = self.bytes.len();
+                }
                 return Some(record);
             }
         }

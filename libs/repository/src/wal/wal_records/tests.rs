@@ -78,3 +78,16 @@ pub(crate) fn filler(bytes: usize) -> Vec<Vec<u8>> {
     assert_eq!(one.len(), 48);
     vec![one; bytes / 48]
 }
+
+#[test]
+fn no_record_follows_a_switch() {
+    let records = [
+        record(SWITCH.0, SWITCH.1, &[]),
+        record(0, 0x70, b"left in a recycled file"),
+    ];
+    let (segment, _) = wal(0, &records);
+    let mut reader = RecordReader::new(&segment);
+    assert!(reader.leading_continuation().is_empty());
+    let records = std::iter::from_fn(|| reader.next_record());
+    assert_eq!(records.last().and_then(|it| record_type(&it.bytes)), Some(SWITCH));
+}
