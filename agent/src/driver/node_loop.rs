@@ -215,6 +215,10 @@ impl<'a> NodeLoop<'a> {
         if let Server::Standby(standby) = &round.pg.server {
             server.instance.promotion().prepare_first_commit();
             is_streaming = standby.receiver.as_ref().is_some_and(|it| it.streaming);
+            // Only a stream carries replay past a segment that was received in part.
+            if is_streaming {
+                timeline_archive::archive_replayed_segments(node, server, standby);
+            }
         }
         if is_primary || is_streaming {
             spawn_background(

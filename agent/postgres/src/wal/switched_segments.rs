@@ -1,31 +1,39 @@
-//! Queues the last segment of a timeline that ended with a WAL switch.
+//! Queues the segments that a standby has replayed, but that no WAL receiver has completed.
 //!
 //! A standby that replays a switch record moves to the next segment without waiting for the unused rest of this one. If
-//! the primary is lost before it has sent that rest, no WAL receiver completes the file, so no standby archives it. The
-//! promotion does not either: the new timeline begins at a segment boundary, so there is no partial segment and no copy.
-//! The server would queue the file only when it is about to recycle it, and until then the archive has a gap.
+//! the stream breaks before that rest has arrived, it resumes at the next segment, so the standby does not archive the
+//! file. A promotion does not either: the new timeline begins at a segment boundary, so there is no partial segment and
+//! no copy. The server would queue the file only when it is about to recycle it. If the primary is lost before it has
+//! archived its own copy, the archive has a gap until then.
 
-use super::wal_files::{history, history_path, pg_wal_dir, segment_name};
+use super::wal_backlog::file_names;
+use super::wal_files::{history, history_path, parse_segment_name, pg_wal_dir, timeline_of_end};
 use crate::data_directory::durable_file;
 use crate::{PgError, WalArchiver};
-use pg_formats::{Lsn, TimelineId};
+use pg_formats::{Lsn, TimelineHistory, TimelineId};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 impl WalArchiver<'_> {
-    /// On the primary of timeline `current`, has the server archive each segment in which an earlier timeline ended
-    /// with a WAL switch. Does nothing without pgctl's archive, because another command may reject a second copy.
+    /// Has the server archive each replayed segment in the history of timeline `current` that has no status file.
+    /// `replayed` is a standby's replay position. It is `None` on a primary, which has replayed all earlier timelines.
+    /// Does nothing without pgctl's archive, because another command may reject a second copy.
     ///
     /// # Errors
     ///
     /// Fails if the control file or `pg_wal` is inaccessible. The call can be repeated.
-    pub async fn archive_switched_segments(self, current: TimelineId) -> Result<(), PgError> {
+    pub async fn archive_switched_segments(
+        self,
+        current: TimelineId,
+        replayed: Option<Lsn>,
+    ) -> Result<(), PgError> {
         if self.config.wal_commands.is_none() {
             return Ok(());
         }
         self.instance
             .run_blocking(move |instance| {
                 let segment_size = instance.data_directory().existing_control()?.segment_size;
-                if queue(instance.data_dir(), current, segment_size)? {
+                if queue(instance.data_dir(), current, replayed, segment_size)? {
                     instance.wal_archiver().wake_archiver();
                 }
                 Ok(())
@@ -34,29 +42,46 @@ impl WalArchiver<'_> {
     }
 }
 
-/// For each ancestor of `current` that ends at a segment boundary, creates the `.ready` status file of its last segment
-/// if that is in `pg_wal` without a status file. Returns whether it has created any.
-fn queue(data_dir: &Path, current: TimelineId, segment_size: u64) -> Result<bool, PgError> {
+/// Returns whether the segment of `timeline` that ends at `end` is in `history`, and replay has left it.
+fn is_replayed(history: &TimelineHistory, replayed: Option<Lsn>, timeline: TimelineId, end: Lsn) -> bool {
+    // While replay is exactly at `end`, the WAL receiver may still be writing the rest of the segment.
+    let is_left = replayed.map_or(timeline != history.timeline, |replayed| end < replayed);
+    is_left && timeline_of_end(history, end) == timeline
+}
+
+/// Creates a `.ready` file for each replayed segment without a status file. Returns whether it has created any.
+fn queue(
+    data_dir: &Path,
+    current: TimelineId,
+    replayed: Option<Lsn>,
+    segment_size: u64,
+) -> Result<bool, PgError> {
     // The server treats a timeline without a history file as having no ancestors.
-    if !history_path(data_dir, current).exists() {
-        return Ok(false);
-    }
+    let history = match history_path(data_dir, current).exists() {
+        true => history(data_dir, current)?,
+        false => TimelineHistory::new(current, Vec::new()),
+    };
     let directory = pg_wal_dir(data_dir);
+    let status_dir = directory.join("archive_status");
+    let status_files = BTreeSet::from_iter(file_names(&status_dir)?);
     let mut has_queued = false;
-    for switch in history(data_dir, current)?.switches {
-        if switch.end.0 == 0 || !switch.end.0.is_multiple_of(segment_size) {
+    for file in file_names(&directory)? {
+        let Some((timeline, start)) = parse_segment_name(&file, segment_size) else {
+            continue;
+        };
+        let end = Lsn(start.0.saturating_add(segment_size));
+        let [ready, done] = ["ready", "done"].map(|status| format!("{file}.{status}"));
+        if !is_replayed(&history, replayed, timeline, end)
+            || status_files.contains(&ready)
+            || status_files.contains(&done)
+        {
             continue;
         }
-        let file = segment_name(switch.timeline, Lsn(switch.end.0 - 1), segment_size);
-        let [ready, done] =
-            ["ready", "done"].map(|status| directory.join(format!("archive_status/{file}.{status}")));
-        // The archiver renames `ready` to `done`, so check them in that order.
-        if directory.join(&file).exists() && !ready.exists() && !done.exists() {
+        // The server changes these files in this order, so look at them again in the same order.
+        let (ready, done) = (status_dir.join(ready), status_dir.join(done));
+        if !ready.exists() && !done.exists() && directory.join(&file).exists() {
             durable_file::replace_unsynced(&ready, "", 0o600)?;
-            tracing::info!(
-                file,
-                "queued the last WAL segment of an earlier timeline for archiving"
-            );
+            tracing::info!(file, "queued a replayed WAL segment for archiving");
             has_queued = true;
         }
     }
@@ -66,38 +91,46 @@ fn queue(data_dir: &Path, current: TimelineId, segment_size: u64) -> Result<bool
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wal::wal_backlog::file_names;
 
-    #[test]
-    fn only_an_unarchived_segment_that_ends_its_timeline_is_queued() {
-        const SEGMENT_SIZE: u64 = 16 << 20;
+    const SEGMENT_SIZE: u64 = 16 << 20;
+
+    /// Returns the segments that are queued on timeline 3, each as `TIMELINE/NUMBER`.
+    fn queued(replayed: Option<u64>) -> Vec<String> {
         let dir = tempfile::tempdir().expect("a directory");
         let (wal, status) = (
             dir.path().join("pg_wal"),
             dir.path().join("pg_wal/archive_status"),
         );
         std::fs::create_dir_all(&status).expect("directories");
-        let queued = || queue(dir.path(), TimelineId(5), SEGMENT_SIZE).expect("queue the segments");
-        assert!(!queued(), "there is no history file");
-
-        // The last segment of timeline 1 is recycled, and that of timeline 2 is archived. Timeline 3 ends within a
-        // segment.
-        let switches = "1\t0/2000000\tx\n2\t0/3000000\tx\n3\t0/4000100\tx\n4\t0/6000000\tx\n";
-        std::fs::write(wal.join("00000005.history"), switches).expect("a history file");
-        for name in [
-            "000000020000000000000002",
-            "archive_status/000000020000000000000002.done",
-            "000000030000000000000004",
-            "000000040000000000000005",
-            "000000040000000000000006",
-        ] {
-            std::fs::write(wal.join(name), "").expect("a file");
+        // Timeline 1 ends within segment 3, and timeline 2 with segment 5.
+        std::fs::write(wal.join("00000003.history"), "1\t0/3000100\tx\n2\t0/6000000\tx\n")
+            .expect("a history file");
+        for (timeline, segments) in [(1, 1..=4), (2, 5..=6), (3, 6..=8)] {
+            for segment in segments {
+                std::fs::write(wal.join(format!("{timeline:08}{segment:016}")), "").expect("a segment");
+            }
         }
-        assert!(queued());
-        assert_eq!(
-            file_names(&status).expect("the status files"),
-            ["000000020000000000000002.done", "000000040000000000000005.ready"]
-        );
-        assert!(!queued(), "the segment is queued already");
+        std::fs::write(status.join("000000010000000000000001.done"), "").expect("a status file");
+        let run =
+            || queue(dir.path(), TimelineId(3), replayed.map(Lsn), SEGMENT_SIZE).expect("queue the segments");
+        assert!(run());
+        assert!(!run(), "the segments are queued already");
+        let names = file_names(&status).expect("the status files");
+        let ready = names.iter().filter_map(|name| name.strip_suffix(".ready"));
+        ready
+            .map(|name| format!("{}/{}", &name[7..8], &name[23..]))
+            .collect()
+    }
+
+    #[test]
+    fn a_primary_queues_the_complete_segments_of_earlier_timelines() {
+        assert_eq!(queued(None), ["1/2", "2/5"]);
+    }
+
+    #[test]
+    fn a_standby_queues_the_segments_that_replay_has_left() {
+        assert_eq!(queued(Some(0x500_0028)), ["1/2"]);
+        assert_eq!(queued(Some(0x800_0000)), ["1/2", "2/5", "3/6"]);
+        assert_eq!(queued(Some(0x800_0028)), ["1/2", "2/5", "3/6", "3/7"]);
     }
 }

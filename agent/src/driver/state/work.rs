@@ -15,6 +15,8 @@ pub struct WorkState {
     task_failures: BTreeMap<BackgroundTask, Failures>,
     /// The message of the last failed action or job, for operators.
     pub last_error: Option<String>,
+    /// The timeline and replay position, in MiB, up to which a standby's segments are queued for archiving.
+    pub segments_queued: Option<(pg_formats::TimelineId, u64)>,
 }
 
 impl WorkState {
@@ -79,6 +81,8 @@ pub enum BackgroundTask {
     MarkConsistent,
     /// Completes the timeline history in the operator's WAL archive.
     ArchiveHistory,
+    /// Queues the segments that a standby has replayed, but not queued for archiving.
+    ArchiveSegments,
     /// Terminates the sessions that block WAL replay.
     ReplayConflicts,
     /// Restores the agent's lines in a configuration file that was replaced.
@@ -107,6 +111,7 @@ impl BackgroundTask {
             BackgroundTask::SearchBackup => "search for a backup",
             BackgroundTask::MarkConsistent => "mark the data directory as consistent",
             BackgroundTask::ArchiveHistory => "archive the timeline history",
+            BackgroundTask::ArchiveSegments => "queue the replayed WAL segments for archiving",
             BackgroundTask::ReplayConflicts => "terminate the sessions that block replay",
             BackgroundTask::EndSeeding => "remove what pgctl restore has left in the data directory",
             BackgroundTask::RestoreAgentLines => "restore the agent's lines in the configuration files",

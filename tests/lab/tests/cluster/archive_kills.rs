@@ -366,6 +366,16 @@ async fn signal_backends(server: SocketAddr, backend_type: &str, signal: &str) -
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_that_is_lost_during_a_wal_switch_leaves_no_gap() -> Result<()> {
+    interrupt_a_wal_switch(false).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_that_breaks_during_a_wal_switch_leaves_no_gap() -> Result<()> {
+    interrupt_a_wal_switch(true).await
+}
+
+/// The primary never archives the switched segment. It is lost at once, or after the standbys have reconnected.
+async fn interrupt_a_wal_switch(standbys_reconnect: bool) -> Result<()> {
     let lab = Lab::new()?;
     let repository = create_repository_dir(&lab)?;
     let builder = Cluster::builder(&lab, "switch").repository(&repository);
@@ -401,6 +411,21 @@ async fn a_primary_that_is_lost_during_a_wal_switch_leaves_no_gap() -> Result<()
         let skipped = "SELECT pg_last_wal_replay_lsn() > pg_last_wal_receive_lsn()";
         wait_for_value(*standby, skipped, "t").await?;
     }
+    if standbys_reconnect {
+        for standby in &standbys {
+            signal_backends(*standby, "walreceiver", "TERM").await?;
+        }
+        signal_backends(address, "walsender", "TERM").await?;
+        signal_backends(address, "walsender", "CONT").await?;
+        sql::query(address, "CREATE TABLE in_the_next_segment ()").await?;
+        // The standbys must archive the segment while the primary still runs.
+        let segment = sql::value(address, &format!("SELECT pg_walfile_name('{switch}')")).await?;
+        let archived =
+            format!("SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name = '{segment}.done'");
+        for standby in &standbys {
+            wait_for_value(*standby, &archived, "1").await?;
+        }
+    }
     cluster.node_mut(&first).power_off()?;
 
     let second = cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
@@ -415,7 +440,7 @@ async fn a_primary_that_is_lost_during_a_wal_switch_leaves_no_gap() -> Result<()
     host.start().await?;
     wait_for_value(host.address, "SELECT count(*) FROM goods", "1002").await?;
 
-    // The former primary's copy of the segment, whose unused rest differs, is no conflict.
+    // The former primary's copy of the segment is no conflict.
     cluster.node_mut(&first).start().await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let queued = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
