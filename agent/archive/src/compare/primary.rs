@@ -147,8 +147,9 @@ impl Run<'_> {
             position.end = position.end.min(control.value("SELECT pg_switch_wal()").await?);
         }
         self.send(Reading::Position(position)).await;
-        Scan::start(self, pin).read_databases(databases, next).await;
-        Ok(())
+        Scan::start(self, pin)
+            .read_databases(databases, next, &control)
+            .await
     }
 
     /// Sends the sequences that could be read, without a snapshot.

@@ -7,7 +7,7 @@
 use super::{Ready, Run, STANDBY_GRACE, start_of};
 use crate::compare::CompareError;
 use crate::compare::messages::{Purpose, Reading};
-use crate::compare::server::Reader;
+use crate::compare::server::{Reader, Session};
 use crate::compare::tables::{Blocks, Relation, TABLES, Table};
 use agent_core::cluster::TablePosition;
 use std::time::Instant;
@@ -46,7 +46,12 @@ impl<'a> Scan<'a> {
 
     /// Reads the tables, and sends the last message. `next` is the position after `databases`. For a standby, the
     /// snapshot is then kept until the grace period ends.
-    pub(super) async fn read_databases(&self, databases: Vec<Ready>, mut next: Option<TablePosition>) {
+    pub(super) async fn read_databases(
+        &self,
+        databases: Vec<Ready>,
+        mut next: Option<TablePosition>,
+        control: &Session,
+    ) -> Result<(), CompareError> {
         let mut reader_for_standby = None;
         for (index, database) in databases.into_iter().enumerate() {
             let Ready {
@@ -71,10 +76,13 @@ impl<'a> Scan<'a> {
                 Err(why) => self.run.skip_database(oid, &name, &why).await,
             }
         }
+        // A shutdown ends every session. The tables that it has interrupted must not count as skipped in the rotation.
+        control.query("SELECT").await?;
         self.run.send(Reading::Finished { next }).await;
         if reader_for_standby.is_some() {
             tokio::time::sleep_until((self.deadline + STANDBY_GRACE).into()).await;
         }
+        Ok(())
     }
 
     /// Sends the database's snapshot and sequences, and then reads its tables.
