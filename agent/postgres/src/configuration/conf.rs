@@ -4,11 +4,12 @@
 //! The input is a `ServerConf`, the desired state of the server, such as its upstream and whether it accepts clients.
 //! The include directive is kept as the last line of `postgresql.conf`, so that the agent's settings take precedence.
 //!
-//! Two further files, the *blocks*, make certain connections fail:
+//! Further files, the *blocks*, make certain connections fail:
 //!
 //! * The *login block* stops logins, including those of superusers, while a major upgrade has moved the clients
 //!   elsewhere.
 //! * The *publisher block* keeps a restored copy of a subscriber from connecting to its publisher.
+//! * The *consumer block* keeps logical replication consumers from decoding on a manually promoted standby.
 
 mod auto_conf;
 mod ineffective;
@@ -18,6 +19,7 @@ pub(crate) mod seed;
 use crate::configuration::ManagedSetting;
 use crate::configuration::certificates::remove_snakeoil;
 use crate::configuration::conf_text::{parse_setting, parse_settings};
+use crate::configuration::consumer_block::CONSUMER_BLOCK_FILE;
 use crate::configuration::login_block::LOGIN_BLOCK_FILE;
 use crate::configuration::owned_settings::{
     CLIENTS_PARAMETER, FORMER_PASSFILE, RESPECTED_PARAMETERS, clients_value, logical_slot_settings,
@@ -76,6 +78,7 @@ impl ConfigFiles<'_> {
             self.clean_auto_conf(conf)?;
         }
         self.instance.logical_slots().record_written_settings(conf);
+        changed |= self.write_consumer_block(conf)?;
         let text = self.render(conf);
         changed |= durable_file::replace_unsynced(&data_dir.join(INCLUDE_FILE), &text, FILE_MODE)?;
         changed |= self.write_include_line()?;
@@ -125,6 +128,17 @@ impl ConfigFiles<'_> {
         settings
     }
 
+    /// Like [`ConfigFiles::settings`], but takes all parameters from the files, and none that PostgreSQL has rejected.
+    pub(super) fn all_settings(self, conf: &ServerConf) -> BTreeMap<String, String> {
+        let mut settings = settings_in(&self.config.data_dir.join("postgresql.conf"));
+        for (name, value) in self.instance.user_settings().operator_settings(conf).parameters {
+            if !self.rejected.has_parameter(&name, &value) {
+                settings.insert(name.to_ascii_lowercase(), value);
+            }
+        }
+        settings
+    }
+
     /// Returns all settings whose values the agent decides, including those for TLS and logical slots.
     pub(crate) fn owned_settings(self, conf: &ServerConf) -> Vec<ManagedSetting> {
         let mut control = self.instance.data_directory().control_data().ok().flatten();
@@ -150,7 +164,7 @@ impl ConfigFiles<'_> {
                 .certificate_settings(&user_settings),
         );
         owned.extend(logical_slot_settings(
-            self.instance.logical_slots().settings(conf),
+            &self.instance.logical_slots().settings(conf),
             &user_settings,
         ));
         owned
@@ -239,7 +253,7 @@ fn write_agent_entries(path: &Path, entries: &str) -> Result<bool, PgError> {
 /// Returns the settings of a configuration file and its includes, except those in the agent's files.
 pub(crate) fn settings_in(path: &Path) -> BTreeMap<String, String> {
     let is_agents = |file: &Path| {
-        [INCLUDE_FILE, CLIENTS_FILE, LOGIN_BLOCK_FILE]
+        [INCLUDE_FILE, CLIENTS_FILE, LOGIN_BLOCK_FILE, CONSUMER_BLOCK_FILE]
             .iter()
             .any(|name| file.ends_with(name))
     };

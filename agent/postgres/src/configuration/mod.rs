@@ -9,6 +9,7 @@ pub(crate) mod conf;
 pub(crate) mod conf_state;
 pub(crate) mod conf_text;
 pub(crate) mod config_errors;
+pub(crate) mod consumer_block;
 mod effective;
 pub(crate) mod environment;
 pub(crate) mod external_config;

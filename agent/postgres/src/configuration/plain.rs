@@ -6,6 +6,7 @@
 use super::certificates::is_derived;
 use super::conf::{CLIENTS_FILE, FILE_MODE, INCLUDE_FILE, filter_lines, settings_in};
 use super::conf_text::{parse_conninfo, parse_setting, parse_settings, quote_setting, write_conninfo};
+use super::consumer_block::CONSUMER_BLOCK_FILE;
 use super::hba;
 use super::owned_settings::{log_defaults, passfile};
 use super::user_settings::OperatorSettings;
@@ -201,6 +202,7 @@ impl ConfigFiles<'_> {
         let names = [
             INCLUDE_FILE,
             CLIENTS_FILE,
+            CONSUMER_BLOCK_FILE,
             hba::REFUSED_FILE,
             "pgctl.data",
             "pgctl.imported",

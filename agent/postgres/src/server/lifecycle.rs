@@ -135,6 +135,7 @@ impl Lifecycle<'_> {
         self.instance.data_directory().keep_evidence_of_outside_writes()?;
         self.remove_stale_locks()?;
         crate::replication::logical_slots::remove_damaged_own_slots(data_dir)?;
+        crate::configuration::consumer_block::remove_consumer_block(data_dir)?;
         self.prepare_socket_dir()?;
         self.instance.wal_files().record_wal_location()?;
         self.choose_configuration(conf)?;

@@ -12,7 +12,7 @@ pub(crate) mod lifecycle;
 mod log_limit;
 mod moved_socket;
 pub(crate) mod promote;
-mod promotion_record;
+pub(crate) mod promotion_record;
 pub(crate) mod replay;
 pub(crate) mod shutdown;
 pub(crate) mod socket_dir;

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Backups omit a file with this prefix.
-const FILE: &str = "pgsql_tmp.pgctl-promotion";
+pub(crate) const FILE: &str = "pgsql_tmp.pgctl-promotion";
 const SQL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default, Serialize, Deserialize)]

@@ -1,6 +1,7 @@
 //! Tests that a standby has a logical slot only when it can decode from the consumer's position, and which node is
 //! promoted if some lack it. The slot `reader` decodes the rows of the table `noted`.
 
+mod manual_promotion;
 mod outdated;
 
 use crate::cli_helpers::{events, json, run_pgctl};

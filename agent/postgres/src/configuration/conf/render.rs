@@ -2,6 +2,7 @@
 
 use super::{CLIENTS_FILE, settings_in};
 use crate::configuration::conf_text::quote_setting;
+use crate::configuration::consumer_block::CONSUMER_BLOCK_FILE;
 use crate::configuration::owned_settings::{CLIENTS_PARAMETER, log_defaults};
 use crate::{ConfigFiles, ServerConf};
 use pg_conf_files::COPY_FILE;
@@ -57,6 +58,9 @@ impl ConfigFiles<'_> {
                 .filter(|owned| owned.name != CLIENTS_PARAMETER)
                 .map(|owned| (owned.name, &owned.value)),
         );
+        if self.config.data_dir.join(CONSUMER_BLOCK_FILE).exists() {
+            text.push_str(&format!("include_if_exists '{CONSUMER_BLOCK_FILE}'\n"));
+        }
         // Production's `node.toml` must not turn on the subscriptions and jobs of a restored copy.
         if self.config.data_dir.join(COPY_FILE).exists() {
             text.push_str(&format!("include_if_exists '{COPY_FILE}'\n"));

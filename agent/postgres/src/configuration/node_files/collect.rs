@@ -12,8 +12,8 @@ use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 use std::{fs, io};
 
-/// The agent writes files with this prefix at every start.
-const GENERATED_PREFIX: &str = "pgctl.";
+/// The agent writes files with these prefixes at every start.
+const GENERATED_PREFIXES: [&str; 2] = ["pgctl.", "pgsql_tmp.pgctl"];
 /// The longest chain of symbolic links that is followed.
 const MAX_LINKS: u8 = 16;
 const STANDARD_FILES: [(&str, Syntax); 9] = [
@@ -145,7 +145,8 @@ impl<'a> Collector<'a> {
             return Ok(());
         }
         // A file that is generated or outside the data directory is not saved. Its references are still followed.
-        let saved_name = name.filter(|name| !name.to_string_lossy().starts_with(GENERATED_PREFIX));
+        let is_generated = |name: &str| GENERATED_PREFIXES.iter().any(|it| name.starts_with(it));
+        let saved_name = name.filter(|name| !is_generated(&name.to_string_lossy()));
         if !actual.is_file() {
             if let Some(name) = saved_name
                 && if_missing == IfMissing::RecordAbsence

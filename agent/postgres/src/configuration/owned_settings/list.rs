@@ -7,7 +7,7 @@
 
 use super::{
     CLIENTS_PARAMETER, REASON_CAPACITY, RESTORE_COMMAND_RELOAD_VERSION, SLOT_SYNC_VERSION,
-    STANDBY_CLUSTER_PARAMETER, clients_value, size_in_mib,
+    STANDBY_CLUSTER_PARAMETER, accepts_missing_slot, clients_value, size_in_mib,
 };
 use crate::configuration::ManagedSetting;
 use crate::configuration::conf::seed::is_seed_command;
@@ -392,10 +392,8 @@ impl SettingList<'_> {
 /// A server that may acknowledge no commit must send none to a consumer either, even if someone promotes it manually.
 /// The setting holds nothing back in recovery.
 fn synchronized_standby_slots(conf: &ServerConf, version: u32) -> String {
-    // In earlier minor versions, the name of a missing slot makes parallel queries fail.
-    let accepts_missing_slot = matches!(version, 170_007..=179_999 | 180_001..);
     let acknowledges_nothing = conf.synchronous_standby_names == SyncRule::unsatisfiable();
-    if conf.synchronous_slots.is_empty() && acknowledges_nothing && accepts_missing_slot {
+    if conf.synchronous_slots.is_empty() && acknowledges_nothing && accepts_missing_slot(version) {
         return MISSING_SLOT.to_owned();
     }
     conf.synchronous_slots.join(", ")

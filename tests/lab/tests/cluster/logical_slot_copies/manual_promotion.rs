@@ -1,0 +1,75 @@
+//! Tests the manual promotion of a standby whose version has no `synchronized_standby_slots`. A consumer that received a
+//! commit there would resume beyond it on the primary, and skip that server's commits.
+
+use super::{CHANGES, CREATE_SLOT};
+use crate::fixture::RECOVERY_TIMEOUT;
+use crate::logical_slot_consumers::slot_status;
+use anyhow::{Result, ensure};
+use lab::{Cluster, Lab, binaries, sql, wait_until};
+use nix::sys::signal::Signal;
+
+/// On 16, a copy counts only once the consumer has passed its start.
+async fn consume_until_copied(cluster: &Cluster) -> Result<()> {
+    let primary = cluster.node("n1");
+    wait_until("the slot is protected", RECOVERY_TIMEOUT, || async {
+        primary.sql("CHECKPOINT").await?;
+        primary.sql(CHANGES).await?;
+        let slot = slot_status(cluster, "reader").await?;
+        ensure!(slot["protected"] == true, "{slot}");
+        Ok(())
+    })
+    .await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await.map(drop)
+}
+
+/// The operator preloads the plugin, and has a `recovery_end_command`.
+async fn consumer_receives_no_commit(major: u32) -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "manual")
+        .timing("default")
+        .postgres(binaries::postgres_version(major)?)
+        .data_nodes(2)
+        .witnesses(1)
+        .parameter("wal_level", "logical")
+        .parameter("shared_preload_libraries", "test_decoding")
+        .parameter("recovery_end_command", "touch recovery.ended")
+        .build()?;
+    cluster.start().await?;
+    ensure!(cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await? == "n1");
+    cluster.node("n1").sql("CREATE TABLE noted (id int)").await?;
+    cluster.node("n1").sql(CREATE_SLOT).await?;
+    consume_until_copied(&cluster).await?;
+
+    let standby = cluster.node("n2").pg_address()?;
+    cluster.node("n2").signal_agent(Signal::SIGKILL)?;
+    sql::query(standby, "SELECT pg_promote()").await?;
+    ensure!(cluster.node("n2").data_dir()?.join("recovery.ended").exists());
+    let insert = "SET synchronous_commit = local; INSERT INTO noted VALUES (99)";
+    sql::query(standby, insert).await?;
+    let received = format!("{:?}", sql::value(standby, CHANGES).await);
+    ensure!(received.contains("serves-no-consumer"), "{received}");
+
+    cluster.node_mut("n2").start().await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    consume_until_copied(&cluster).await?;
+    cluster.node("n1").sql("INSERT INTO noted VALUES (1)").await?;
+    cluster.pgctl_ok(&["switchover", "--yes", "--to", "n2"]).await?;
+    assert_eq!(sql::value(standby, CHANGES).await?, "1");
+    assert_eq!(sql::value(standby, "SHOW dynamic_library_path").await?, "$libdir");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_consumer_receives_no_commit_on_13() -> Result<()> {
+    consumer_receives_no_commit(13).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_consumer_receives_no_commit_on_15() -> Result<()> {
+    consumer_receives_no_commit(15).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_consumer_receives_no_commit_on_16() -> Result<()> {
+    consumer_receives_no_commit(16).await
+}
