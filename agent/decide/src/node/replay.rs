@@ -51,13 +51,17 @@ fn failover_waits_for(state: &ClusterState, me: NodeId, pledge: Epoch) -> bool {
     can_change_primary(state) && (pledge > state.epoch || state.holder == Some(me))
 }
 
-/// Returns whether a new primary does not accept writes yet, and this node is that primary or must confirm its commits.
-/// A standby connects to the new primary only after it has replayed the WAL of the old one.
+/// Returns whether a new or restarted primary does not accept writes yet, and this node is that primary or must confirm
+/// its commits. A standby connects to it only after it has replayed the WAL that it has.
 fn first_commit_waits_for(state: &ClusterState, me: NodeId, primary_report: Option<&NodeReport>) -> bool {
-    let is_pending_in_log = state
+    let is_new = state
         .history
         .back()
         .is_some_and(|epoch| epoch.opened_at.is_none());
+    let is_restarting = state
+        .holder
+        .is_some_and(|holder| state.restart_in_place(holder).is_some());
+    let is_pending_in_log = is_new || is_restarting;
     let primary_status = primary_report.and_then(|report| report.holder);
     let reports_writes =
         primary_status.is_some_and(|status| status.epoch == state.epoch && status.client_gate_open);

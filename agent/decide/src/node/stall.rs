@@ -3,7 +3,8 @@
 //! The duration of such a step grows with the database, so decisions limit only the time without progress.
 
 use super::LeaseView;
-use agent_core::ids::Epoch;
+use agent_core::cluster::ClusterState;
+use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::MonoTime;
 use agent_core::view::{PgObservation, Server, ServerPhase};
 use pg_formats::{ControlFile, ControlState};
@@ -37,6 +38,17 @@ pub struct StallDetector {
 }
 
 impl StallDetector {
+    /// Returns whether a decision of node `me` may depend on its server's progress. Otherwise the server has the role
+    /// that it should have, and the caller of [`StallDetector::track`] need not measure `idle`.
+    #[must_use]
+    pub fn is_needed(state: &ClusterState, me: NodeId, pg: &PgObservation) -> bool {
+        match pg.server {
+            Server::Primary(_) => state.promotion.is_none() || state.restart_in_place(me).is_some(),
+            Server::Standby(_) => state.holder == Some(me),
+            _ => true,
+        }
+    }
+
     /// Updates the state. Call it with each observation. `idle` is how long the startup process and the checkpointer
     /// have done no work.
     pub fn track(&mut self, pg: &PgObservation, lease: &LeaseView, idle: Duration, now: MonoTime) {

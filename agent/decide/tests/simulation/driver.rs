@@ -26,7 +26,8 @@ use agent_core::time::WallTime;
 use agent_core::view::{ClusterView, Server};
 use agent_decide::cluster::CoordinatorMemory;
 use agent_decide::node::{
-    self, Conf, DataState, LeaseView, Memory, NodeAction, NodeMemory, NodeView, Observation, Outcome, Upkeep,
+    self, Conf, DataState, LeaseView, Memory, NodeAction, NodeMemory, NodeView, Observation, Outcome,
+    StallDetector, Upkeep,
 };
 use std::borrow::Cow;
 use std::time::Duration;
@@ -216,7 +217,10 @@ impl World {
             lease_left: deadline.map(|it| reading.until_any(it)).unwrap_or_default(),
             reports: &agent.reports,
             // A simulated server's only sign of progress is a change in its observation.
-            idle: Duration::MAX,
+            idle: match StallDetector::is_needed(&state, id(node), &pg) {
+                true => Duration::MAX,
+                false => Duration::ZERO,
+            },
             is_busy: agent.job.is_some(),
             is_removed: false,
             now,

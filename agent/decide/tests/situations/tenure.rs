@@ -212,6 +212,17 @@ fn primary_without_a_first_commit_yields_only_to_a_successor() {
 }
 
 #[test]
+fn clients_of_a_strict_primary_count_only_if_they_can_commit() {
+    let mut state = serving(SyncMode::Strict);
+    (state.promotion, state.timeline) = (None, TimelineId(2));
+    for (standbys, is_released) in [(&[][..], true), (&[(N2, 300)], false)] {
+        let mut view = stalled(N1, &state, primary(at(2, 300), 100, 1, standbys), 30);
+        view.pg.probes.client_served_ms_ago = Some(100);
+        assert_eq!(released(&view).is_some(), is_released);
+    }
+}
+
+#[test]
 fn primary_that_lacks_synchronous_standbys_does_not_pass_the_problem_on() {
     let mut state = granted(2);
     state.sync.iter_mut().for_each(|rule| rule.k = 2);

@@ -4,7 +4,6 @@
 //! failed with it.
 
 use crate::Instance;
-use crate::configuration::consumer_block::CONSUMER_BLOCK_FILE;
 use crate::configuration::owned_settings::same_value;
 use crate::configuration::user_settings::OperatorSettings;
 use std::collections::BTreeMap;
@@ -23,10 +22,9 @@ pub(super) struct Settings {
 
 impl Settings {
     pub(super) fn read(data_dir: &Path) -> Settings {
-        // Skip the files that block logins and consumers, because they name libraries that cannot be loaded.
-        let blocks = [crate::LOGIN_BLOCK_FILE, CONSUMER_BLOCK_FILE];
+        // Skip the file that blocks logins during a major upgrade, because the library that it names does not exist.
         let mut lines = pg_conf_files::server_lines(data_dir);
-        lines.retain(|line| !blocks.iter().any(|name| line.file.ends_with(name)));
+        lines.retain(|line| !line.file.ends_with(crate::LOGIN_BLOCK_FILE));
         let last = BTreeMap::from_iter(lines.into_iter().map(|line| (line.name.clone(), line)));
         let is_agents = |file: &Path| {
             file.file_name()

@@ -9,7 +9,7 @@ use crate::driver::node::{ManagedServer, Node};
 use agent_core::cluster::{ClusterState, Membership};
 use agent_core::time::MonoTime;
 use agent_core::view::{PgObservation, Server};
-use agent_decide::node::Observation;
+use agent_decide::node::{Observation, StallDetector};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -114,18 +114,10 @@ pub(super) fn update_memory(
     pg: &PgObservation,
     is_busy: bool,
 ) {
-    let is_holder = state.holder == Some(node.id());
     let lease = node.lease.status();
-    // `idle` is how long the startup process and the checkpointer have done no work. It is sampled only while a
-    // decision may depend on their progress, which is not the case once the server has the role that it should have.
-    let is_settled = match pg.server {
-        Server::Primary(_) => state.promotion.is_some(),
-        Server::Standby(_) => !is_holder,
-        _ => false,
-    };
-    let idle = match is_settled {
-        true => Duration::ZERO,
-        false => server.instance.observer().idle_for(),
+    let idle = match StallDetector::is_needed(state, node.id(), pg) {
+        true => server.instance.observer().idle_for(),
+        false => Duration::ZERO,
     };
     let observation = Observation {
         me: node.id(),

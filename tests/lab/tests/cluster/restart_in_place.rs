@@ -1,10 +1,13 @@
 //! Tests that a primary which is restarted in place keeps its timeline and its unlogged tables, and stays fenced.
 
 use crate::cli_helpers::run_pgctl;
-use crate::fixture::{Fixture, RECOVERY_TIMEOUT, wait_for_value};
+use crate::disks::wait_for_new_primary;
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
+use crate::rejoin::nft;
 use anyhow::{Result, ensure};
-use lab::{Lab, Mono, sql, wait_until};
+use lab::{Cluster, Lab, Mono, sql, wait_until};
 use nix::sys::signal::Signal;
+use std::time::Duration;
 
 const TIMELINE_AND_ROWS: &str =
     "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8) || ' ' || count(*) FROM scratch";
@@ -72,4 +75,70 @@ async fn the_restarted_server_is_fenced_when_its_agent_hangs() -> Result<()> {
     ensure!(fixture.writable_after(Mono::now()).await? != name);
     primary.signal_agent(Signal::SIGCONT)?;
     fixture.finish().await.map(drop)
+}
+
+/// A reader keeps the server busy meanwhile.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_strict_primary_that_its_standbys_cannot_reach_again_is_replaced() -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let builder = Cluster::builder(&lab, "unreached").sync_mode("strict");
+    let mut cluster = builder.timing("default").build()?;
+    let (first, _) = start_with_goods(&mut cluster).await?;
+    let server = cluster.node(&first).pg_address()?;
+    let nodes = Vec::from_iter(cluster.pg_addresses().iter().map(|it| it.ip().to_string())).join(", ");
+    let rules = format!(
+        "table inet closed {{ chain i {{ type filter hook input priority 0; \
+         iif != lo ip saddr {{ {nodes} }} tcp dport {} tcp flags syn drop; }}; }}",
+        server.port()
+    );
+    nft(cluster.node(&first), &[&rules])?;
+    let reader = tokio::spawn(async move {
+        loop {
+            let _ = sql::query(server, "SELECT pg_sleep(1)").await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    });
+    let mut restart = tokio::process::Command::from(cluster.pgctl_command()?);
+    restart.args(["restart", &first, "--in-place", "--yes"]);
+    let _client = restart.kill_on_drop(true).spawn()?;
+    let second = wait_for_new_primary(&cluster, &first).await;
+    reader.abort();
+    let second = cluster.node(&second?);
+    second.sql("INSERT INTO goods VALUES (0)").await?;
+    assert_eq!(
+        sql::value(second.pg_address()?, "SELECT count(*) FROM goods").await?,
+        "1001"
+    );
+    let history = cluster.pgctl_ok(&["history", "-o", "json"]).await?;
+    ensure!(history.contains("first commit"), "{history}");
+    Ok(())
+}
+
+/// A standby connects again only once it has replayed its WAL.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_query_that_blocks_the_only_standbys_replay_causes_no_failover() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "query").data_nodes(2).witnesses(1);
+    let builder = builder.parameter("max_standby_streaming_delay", "-1");
+    let mut cluster = builder.sync_mode("strict").timing("default").build()?;
+    let (first, _) = start_with_goods(&mut cluster).await?;
+    let primary = cluster.node(&first);
+    let standby = cluster
+        .node(if first == "n1" { "n2" } else { "n1" })
+        .pg_address()?;
+    wait_for_value(standby, "SELECT count(*) FROM goods", "1000").await?;
+    let reader = sql::connect(standby).await?;
+    reader.batch_execute("BEGIN; SELECT FROM goods").await?;
+    primary.sql("ALTER TABLE goods ADD note text").await?;
+    primary
+        .sql("CREATE UNLOGGED TABLE scratch AS SELECT generate_series(1, 100)")
+        .await?;
+    cluster
+        .pgctl_ok(&["restart", &first, "--in-place", "--yes"])
+        .await?;
+    assert_eq!(
+        sql::value(primary.pg_address()?, TIMELINE_AND_ROWS).await?,
+        "00000002 100"
+    );
+    Ok(())
 }

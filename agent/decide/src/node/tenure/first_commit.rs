@@ -43,14 +43,18 @@ pub(super) fn await_first_commit(view: &NodeView<'_>, primary: &PrimaryView) -> 
 /// Returns how long the first commit may make no progress. The voters replace an established `strict` primary that has
 /// lacked its standbys for `service_window_ms`, so a new one that its standbys do not reach gets no longer than that.
 fn first_commit_limit(view: &NodeView<'_>, primary: &PrimaryView) -> Duration {
-    let state = &view.state;
-    let streaming = state.members_streaming(&primary.standbys);
-    let lacks_standbys = streaming.len() < state.required_standbys() as usize;
-    if state.settings.sync_mode == SyncMode::Strict && lacks_standbys {
-        FIRST_COMMIT_STALL_TIMEOUT.min(Duration::from_millis(state.settings.service_window_ms()))
+    if blocks_commits(view, primary) {
+        FIRST_COMMIT_STALL_TIMEOUT.min(Duration::from_millis(view.state.settings.service_window_ms()))
     } else {
         FIRST_COMMIT_STALL_TIMEOUT
     }
+}
+
+/// Returns whether this is a `strict` primary from which fewer standbys stream than a commit needs.
+pub(super) fn blocks_commits(view: &NodeView<'_>, primary: &PrimaryView) -> bool {
+    let state = &view.state;
+    let streaming = state.members_streaming(&primary.standbys);
+    state.settings.sync_mode == SyncMode::Strict && streaming.len() < state.required_standbys() as usize
 }
 
 /// Returns whether fewer standbys are running than a commit needs. Any other primary would then wait too.

@@ -11,7 +11,7 @@
 //! | first commit | The agent's write after the promotion. Once it is acknowledged, `state.promotion` is set. |
 //! | adoption | A restarted agent obtains the lease for a primary that it has found running. |
 
-use super::first_commit::{FIRST_COMMIT_STALL_TIMEOUT, await_first_commit};
+use super::first_commit::{FIRST_COMMIT_STALL_TIMEOUT, await_first_commit, blocks_commits};
 use super::{Justification, Tenure, keep_during, release, release_to_successor};
 use crate::node::failed_start::WAL_RESET;
 use crate::node::stall::STEP_STALL_TIMEOUT;
@@ -176,9 +176,11 @@ fn when_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Tenure {
     }
     // The voters do not measure a restarted primary either until it has made a first commit.
     let is_resuming = restarts::completed_restart(view).is_some() && !has_first_commit(view);
-    // Clients that connect directly do not wait for the agent's first commit.
+    // Clients that connect directly do not wait for the agent's first commit. Their activity proves nothing, though,
+    // while all their commits must wait.
     let served_ago = view.pg.probes.client_served_ms_ago.map(Duration::from_millis);
-    let has_served_clients = served_ago.is_some_and(|ago| ago < FIRST_COMMIT_STALL_TIMEOUT);
+    let has_served_clients =
+        served_ago.is_some_and(|ago| ago < FIRST_COMMIT_STALL_TIMEOUT) && !blocks_commits(view, primary);
     if (has_accepted_writes(view) && !is_resuming) || has_served_clients {
         return Tenure::Keep(Justification::Serves);
     }

@@ -5,21 +5,16 @@
 
 use super::ownership::{self, StoredSlot};
 use super::plan::{Method, Origin};
-use super::{CopyState, is_delayed, state_file};
-use crate::configuration::owned_settings::accepts_missing_slot;
+use super::{CopyState, is_delayed};
 use crate::{LogicalSlots, PgError, ServerConf};
-use agent_core::cluster::SyncRule;
-use std::collections::BTreeSet;
 
 /// The server settings that the slots need.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SlotSettings {
     /// `hot_standby_feedback`, so that the primary keeps the catalog rows that decoding requires.
     pub feedback: bool,
     /// `sync_replication_slots`; `None` leaves it to the operator.
     pub synchronize: Option<bool>,
-    /// The output plugins for the [consumer block](crate::configuration::consumer_block).
-    pub blocked_plugins: BTreeSet<String>,
 }
 
 impl LogicalSlots<'_> {
@@ -27,30 +22,14 @@ impl LogicalSlots<'_> {
     pub(crate) fn settings(self, conf: &ServerConf) -> SlotSettings {
         let slots = ownership::on_disk(&self.config.data_dir, self.method());
         let postmaster = self.instance.process().pid();
-        let blocked_plugins = self.blocked_plugins(&slots, conf);
         let state = self.state();
         SlotSettings {
-            blocked_plugins,
             feedback: needs_feedback(&state, &slots, conf),
             synchronize: match self.method() {
                 Method::Native => sync_worker_setting(&state, &slots, conf, postmaster),
                 Method::Sql | Method::Files => None,
             },
         }
-    }
-
-    /// Returns the plugins of the copies, if the server must send consumers no commit, and no parameter ensures that.
-    fn blocked_plugins(self, slots: &[StoredSlot], conf: &ServerConf) -> BTreeSet<String> {
-        let acknowledges_nothing = conf.synchronous_standby_names == SyncRule::unsatisfiable();
-        if !acknowledges_nothing || accepts_missing_slot(self.instance.observer().server_version()) {
-            return BTreeSet::new();
-        }
-        let copies = slots.iter().filter(|slot| slot.origin != Origin::Own);
-        copies
-            .filter_map(|slot| state_file::plugin(&self.config.data_dir, &slot.name, self.instance.major()))
-            // PostgreSQL does not search for a name with a directory.
-            .filter(|plugin| !plugin.contains('/'))
-            .collect()
     }
 
     /// Records that the configuration for `conf` is about to be written.

@@ -8,7 +8,7 @@ use agent_core::view::SLOT_PREFIX;
 use pg_formats::Lsn;
 use pg_formats::layout::slot::{
     CATALOG_XMIN, CHECKSUM, DATABASE, FAILOVER, FAILOVER_FORMAT_VERSION, INVALIDATED, PERSISTENCY,
-    RESTART_LSN, SYNCED, TWO_PHASE_AT, VERSION,
+    RESTART_LSN, SYNCED, VERSION,
 };
 use std::path::Path;
 
@@ -43,19 +43,6 @@ pub struct Flags {
 /// Returns a slot's flags, or `None` unless it is logical, persistent and valid.
 pub fn flags(data_dir: &Path, name: &str) -> Option<Flags> {
     usable_flags(&os_account::read(slots_dir(data_dir).join(name).join("state")).ok()?)
-}
-
-/// Returns the name of a logical slot's output plugin.
-pub fn plugin(data_dir: &Path, name: &str, major: u32) -> Option<String> {
-    let state = os_account::read(slots_dir(data_dir).join(name).join("state")).ok()?;
-    // PostgreSQL 14 inserted `two_phase_at` and the flag `two_phase` before the name.
-    let start = if major >= 14 {
-        TWO_PHASE_AT.end + 1
-    } else {
-        TWO_PHASE_AT.start
-    };
-    let plugin = std::ffi::CStr::from_bytes_until_nul(state.get(start..)?).ok()?;
-    Some(plugin.to_str().ok()?.to_owned())
 }
 
 /// Returns whether `name` belongs to a table's initial copy, and is invalidated or would end with a promotion.
@@ -195,15 +182,6 @@ mod tests {
         state[129..142].copy_from_slice(b"test_decoding");
         state[FAILOVER] = 1;
         state
-    }
-
-    #[test]
-    fn reads_the_plugin() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let slot = slots_dir(dir.path()).join("sub");
-        std::fs::create_dir_all(&slot).expect("create the slot");
-        std::fs::write(slot.join("state"), sample()).expect("write its state");
-        assert_eq!(plugin(dir.path(), "sub", 18).as_deref(), Some("test_decoding"));
     }
 
     #[test]

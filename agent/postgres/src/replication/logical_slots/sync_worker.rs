@@ -62,7 +62,7 @@ impl LogicalSlots<'_> {
         let inputs = Some(WorkerInputs {
             upstream: conf.upstream.clone(),
             slot: conf.slot.clone(),
-            settings: state.written.clone(),
+            settings: state.written,
         });
         let may_differ = state.worker_inputs != inputs;
         state.worker_inputs = inputs;
