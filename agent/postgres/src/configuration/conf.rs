@@ -164,7 +164,7 @@ impl ConfigFiles<'_> {
                 .certificate_settings(&user_settings),
         );
         owned.extend(logical_slot_settings(
-            &self.instance.logical_slots().settings(conf),
+            self.instance.logical_slots().settings(conf),
             &user_settings,
         ));
         owned

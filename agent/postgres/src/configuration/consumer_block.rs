@@ -1,31 +1,42 @@
-//! Keeps logical replication consumers from using a standby's copies of their slots after a manual promotion. They would
-//! keep that server's commits, and skip those of the primary.
+//! Keeps logical replication consumers from decoding on a standby after a manual promotion. They would keep that
+//! server's commits, and skip those of the primary.
 //!
-//! This is for the versions in which `synchronized_standby_slots` cannot hold them back. Decoding loads the slot's output
-//! plugin by its name, so it fails if the first directory in `dynamic_library_path` has an empty file of that name. Those
-//! files are the *block*. `recovery_end_command` creates them, because the standby itself may need the plugin.
+//! This is for the versions in which `synchronized_standby_slots` cannot hold them back. Decoding first unlinks the
+//! slot's spill files, `pg_replslot/NAME/xid*`, and fails if one of them is a directory. That directory is the *block*.
+//! The server's start fails for the same reason, so the block is created only by `recovery_end_command`.
 
 use super::conf::FILE_MODE;
 use super::conf_text::quote_setting;
+use super::owned_settings::accepts_missing_slot;
 use crate::data_directory::durable_file;
+use crate::replication::logical_slots::slot_names;
 use crate::server::promotion_record;
 use crate::{ConfigFiles, PgError, ServerConf};
-use std::collections::{BTreeMap, BTreeSet};
+use agent_core::cluster::SyncRule;
+use pg_formats::layout::slot::DATABASE;
 use std::path::Path;
 
-/// The included file with the two settings. Backup tools omit files with this prefix, so no restored copy has it.
+/// The included file with the command. Backup tools omit files with this prefix, so no restored copy has it.
 pub(crate) const CONSUMER_BLOCK_FILE: &str = "pgsql_tmp.pgctl-consumer-block.conf";
-/// The block's directory, relative to the data directory. The name explains the cause, because PostgreSQL's error quotes
-/// it.
-const DIRECTORY: &str = "base/pgsql_tmp.pgctl-manually-promoted-standby-serves-no-consumer";
+pub(super) const PARAMETER: &str = "recovery_end_command";
+/// The name explains the cause, because PostgreSQL's error quotes it.
+const DIRECTORY: &str = "xid-pgctl-manually-promoted-standby-serves-no-consumer";
 
 impl ConfigFiles<'_> {
-    /// Writes the file with the settings, or removes it. Returns whether it changed.
+    /// Returns whether the server could decode but must send consumers no commit, and no parameter ensures that.
+    pub(super) fn needs_consumer_block(self, conf: &ServerConf) -> bool {
+        let is_logical = |level: &String| level.trim().eq_ignore_ascii_case("logical");
+        conf.synchronous_standby_names == SyncRule::unsatisfiable()
+            && !accepts_missing_slot(self.instance.observer().server_version())
+            && self.settings(conf).get("wal_level").is_some_and(is_logical)
+    }
+
+    /// Writes the file with the command, or removes it. Returns whether it changed.
     pub(super) fn write_consumer_block(self, conf: &ServerConf) -> Result<bool, PgError> {
         let path = self.config.data_dir.join(CONSUMER_BLOCK_FILE);
-        let plugins = self.instance.logical_slots().settings(conf).blocked_plugins;
-        if !plugins.is_empty() {
-            let text = settings_text(&plugins, &self.all_settings(conf));
+        if self.needs_consumer_block(conf) {
+            let own = self.all_settings(conf).remove(PARAMETER).unwrap_or_default();
+            let text = format!("{PARAMETER} = {}\n", quote_setting(&command(&own)));
             return durable_file::replace_unsynced(&path, &text, FILE_MODE);
         }
         // This needs no fsync, because it is repeated before each start.
@@ -37,72 +48,65 @@ impl ConfigFiles<'_> {
     }
 }
 
-/// Removes the block of a stopped server, which could not start if it preloads one of the plugins.
+/// Removes the block from each slot. Call it only while no server runs.
 pub(crate) fn remove_consumer_block(data_dir: &Path) -> Result<(), PgError> {
-    let directory = data_dir.join(DIRECTORY);
-    if directory.exists() {
-        os_account::remove_dir_all(&directory).map_err(PgError::file("remove", &directory))?;
+    for slot in slot_names(data_dir).unwrap_or_default() {
+        let directory = data_dir.join("pg_replslot").join(slot).join(DIRECTORY);
+        if directory.exists() {
+            os_account::remove_dir_all(&directory).map_err(PgError::file("remove", &directory))?;
+        }
     }
     Ok(())
 }
 
-/// Returns the two settings, each followed by the operator's own value.
-fn settings_text(plugins: &BTreeSet<String>, operator: &BTreeMap<String, String>) -> String {
-    let value = |name: &str, default| operator.get(name).map_or(default, String::as_str);
-    // The path must be absolute, and must not contain a colon.
-    let first = format!("/proc/self/cwd/{DIRECTORY}");
-    let others = value("dynamic_library_path", "$libdir").split(':');
-    let path = Vec::from_iter(std::iter::once(first.as_str()).chain(others.filter(|it| !it.is_empty())));
-    let files = Vec::from_iter(plugins.iter().map(|it| pg_quote::wal_command_word(it)));
-    // The record exists only during the agent's own promotion.
-    let command = format!(
-        "test -e {} || (mkdir -p {DIRECTORY} && cd {DIRECTORY} && touch -- {}); {}",
-        promotion_record::FILE,
-        files.join(" "),
-        value("recovery_end_command", ""),
+/// Returns the `recovery_end_command`, which ends with the operator's `own`. It contains no `%`, which PostgreSQL
+/// expands.
+fn command(own: &str) -> String {
+    // Only a logical slot has a database.
+    let block_slots = format!(
+        "for s in pg_replslot/*; do test -f $s/state && test $(od -An -tu4 -j{} -N4 $s/state) != 0 \
+         && mkdir $s/{DIRECTORY}; done",
+        DATABASE.start
     );
-    format!(
-        "dynamic_library_path = {}\nrecovery_end_command = {}\n",
-        quote_setting(&path.join(":")),
-        quote_setting(command.trim_end())
-    )
+    // From version 16 on, a consumer may be streaming already. The brackets keep the pattern from matching this shell.
+    let end_senders = "for p in /proc/[0-9]*; do test $p/cwd -ef . \
+        && grep -qs '^postgres: .*wal[s]ender ' $p/cmdline && kill ${p#/proc/}; done";
+    // The record exists only during the agent's own promotion.
+    let record = promotion_record::FILE;
+    format!("test -e {record} || ({block_slots}; {end_senders}; true); {own}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::configuration::conf_text::parse_settings;
-
-    fn settings(operator: &[(&str, &str)]) -> BTreeMap<String, String> {
-        let plugins = BTreeSet::from(["pgoutput", "-it's; odd"].map(str::to_owned));
-        let operator = operator.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned()));
-        parse_settings(&settings_text(&plugins, &operator.collect()))
-    }
 
     #[test]
-    fn the_operators_search_path_follows_the_block() {
-        let path = |operator| settings(operator)["dynamic_library_path"].replace(DIRECTORY, "block");
-        assert_eq!(path(&[]), "/proc/self/cwd/block:$libdir");
-        assert_eq!(path(&[("dynamic_library_path", "")]), "/proc/self/cwd/block");
-        let own = [("dynamic_library_path", "/opt/lib:$libdir")];
-        assert_eq!(path(&own), "/proc/self/cwd/block:/opt/lib:$libdir");
-    }
-
-    #[test]
-    fn only_a_manual_promotion_creates_the_block() {
+    fn only_a_manual_promotion_blocks_the_logical_slots() {
         for (is_manual, own) in [(true, ""), (true, "touch own"), (false, "touch own")] {
             let dir = tempfile::tempdir().unwrap();
+            let slot = |name: &str| dir.path().join("pg_replslot").join(name);
+            for (name, database) in [("logical", 5_u32), ("physical", 0)] {
+                let mut state = [1; 200];
+                state[DATABASE].copy_from_slice(&database.to_ne_bytes());
+                std::fs::create_dir_all(slot(name)).unwrap();
+                std::fs::write(slot(name).join("state"), state).unwrap();
+            }
             if !is_manual {
                 std::fs::write(dir.path().join(promotion_record::FILE), "").unwrap();
             }
-            let command = &settings(&[("recovery_end_command", own)])["recovery_end_command"];
             let mut shell = std::process::Command::new("/bin/sh");
-            let status = shell.args(["-c", command]).current_dir(&dir).status();
-            assert!(status.unwrap().success());
-            for plugin in ["pgoutput", "-it's; odd"] {
-                assert_eq!(dir.path().join(DIRECTORY).join(plugin).exists(), is_manual);
-            }
+            let output = shell.args(["-c", &command(own)]).current_dir(&dir).output();
+            assert!(
+                output
+                    .as_ref()
+                    .is_ok_and(|it| it.status.success() && it.stderr.is_empty()),
+                "{output:?}"
+            );
+            assert_eq!(slot("logical").join(DIRECTORY).exists(), is_manual);
+            assert!(!slot("physical").join(DIRECTORY).exists());
             assert_eq!(dir.path().join("own").exists(), !own.is_empty());
+            remove_consumer_block(dir.path()).unwrap();
+            assert!(!slot("logical").join(DIRECTORY).exists());
         }
     }
 }

@@ -87,13 +87,15 @@ impl UserSettings<'_> {
         if found.for_all_roles.is_some() {
             return "ALTER ROLE ALL".to_owned();
         }
+        let is_agents = |file: &str| {
+            let name = file.rsplit('/').next();
+            name == Some(INCLUDE_FILE) || name == Some(super::consumer_block::CONSUMER_BLOCK_FILE)
+        };
         let source = match found.origin.as_deref() {
             None if found.value.is_none() => "nowhere",
             None => "default",
             Some(file) if file.ends_with("/postgresql.auto.conf") => "ALTER SYSTEM",
-            Some(file) if file.ends_with(&format!("/{INCLUDE_FILE}")) => {
-                self.source_in_agent_file(name, applied)
-            }
+            Some(file) if is_agents(file) => self.source_in_agent_file(name, applied),
             Some(other) => other,
         };
         source.to_owned()

@@ -70,8 +70,8 @@ pub const STANDBY_CLUSTER_PARAMETER: &str = "pgctl.standby_cluster";
 
 const REASON_CAPACITY: &str = "standbys, backups and pg_rewind need enough connections and slots";
 
-/// Returns whether `synchronized_standby_slots` may name a slot that does not exist. In earlier minor versions, that makes
-/// parallel queries fail. `version` is `server_version_num`.
+/// Returns whether `synchronized_standby_slots` may name a slot that does not exist. In earlier minor versions, that
+/// makes parallel queries fail. `version` is `server_version_num`.
 pub(crate) fn accepts_missing_slot(version: u32) -> bool {
     matches!(version, 170_007..=179_999 | 180_001..)
 }
@@ -120,9 +120,9 @@ pub fn managed_settings(
 
 /// Returns the settings that logical slots and their copies need.
 pub(crate) fn logical_slot_settings(
-    needed: &SlotSettings,
+    needed: SlotSettings,
     user_settings: &BTreeMap<String, String>,
-) -> impl Iterator<Item = ManagedSetting> + use<> {
+) -> impl Iterator<Item = ManagedSetting> {
     let synchronize = needed.synchronize.map(|is_on| ManagedSetting {
         name: "sync_replication_slots",
         value: if is_on { "on" } else { "off" }.to_owned(),

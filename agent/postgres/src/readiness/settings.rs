@@ -4,6 +4,7 @@
 //! failed with it.
 
 use crate::Instance;
+use crate::configuration::consumer_block::CONSUMER_BLOCK_FILE;
 use crate::configuration::owned_settings::same_value;
 use crate::configuration::user_settings::OperatorSettings;
 use std::collections::BTreeMap;
@@ -27,8 +28,9 @@ impl Settings {
         lines.retain(|line| !line.file.ends_with(crate::LOGIN_BLOCK_FILE));
         let last = BTreeMap::from_iter(lines.into_iter().map(|line| (line.name.clone(), line)));
         let is_agents = |file: &Path| {
-            file.file_name()
-                .is_some_and(|name| name.to_string_lossy().starts_with("pgctl."))
+            file.file_name().is_some_and(|name| {
+                name == CONSUMER_BLOCK_FILE || name.to_string_lossy().starts_with("pgctl.")
+            })
         };
         let operators = last.values().filter(|line| !is_agents(&line.file));
         Settings {

@@ -21,7 +21,7 @@ use pg_conf_files::COPY_FILE;
 pub(crate) const RECOVERY_SIGNAL: &str = "recovery.signal";
 const PLAN_FILE: &str = "pgctl.recovery.json";
 /// Has the WAL, if the server's account cannot read the repository.
-const HANDOVER_DIR: &str = "pgctl-recovery";
+pub(super) const HANDOVER_DIR: &str = "pgctl-recovery";
 /// Precedes the lines that a restore appends to `postgresql.auto.conf`.
 const RESTORE_HEADING: &[u8] = b"# Written by pgctl restore.\n";
 

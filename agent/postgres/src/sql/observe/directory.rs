@@ -59,6 +59,10 @@ impl Observer<'_> {
                 .wal_files()
                 .record_diverged_timeline(data_id::newest_timeline(data_dir));
             instance.data_directory().mark_writes_of_manual_promotion()?;
+            // The operator may start a copy of this directory.
+            if instance.process().pid().is_none() {
+                crate::configuration::consumer_block::remove_consumer_block(data_dir)?;
+            }
             data_id::mark_diverged(data_dir, &why)
         });
         task.await.map_err(|error| PgError::Process {

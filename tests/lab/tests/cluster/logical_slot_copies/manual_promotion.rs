@@ -1,12 +1,14 @@
-//! Tests the manual promotion of a standby whose version has no `synchronized_standby_slots`. A consumer that received a
-//! commit there would resume beyond it on the primary, and skip that server's commits.
+//! Tests the manual promotion of a standby whose version has no `synchronized_standby_slots`. A consumer that received
+//! a commit there would resume beyond it on the primary, and skip that server's commits.
 
 use super::{CHANGES, CREATE_SLOT};
-use crate::fixture::RECOVERY_TIMEOUT;
+use crate::cli_helpers::run_pgctl;
+use crate::fixture::{RECOVERY_TIMEOUT, wait_for_value};
 use crate::logical_slot_consumers::slot_status;
 use anyhow::{Result, ensure};
 use lab::{Cluster, Lab, binaries, sql, wait_until};
 use nix::sys::signal::Signal;
+use std::process::Stdio;
 
 /// On 16, a copy counts only once the consumer has passed its start.
 async fn consume_until_copied(cluster: &Cluster) -> Result<()> {
@@ -22,7 +24,7 @@ async fn consume_until_copied(cluster: &Cluster) -> Result<()> {
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await.map(drop)
 }
 
-/// The operator preloads the plugin, and has a `recovery_end_command`.
+/// The operator has a `recovery_end_command` too.
 async fn consumer_receives_no_commit(major: u32) -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "manual")
@@ -31,8 +33,6 @@ async fn consumer_receives_no_commit(major: u32) -> Result<()> {
         .data_nodes(2)
         .witnesses(1)
         .parameter("wal_level", "logical")
-        .parameter("shared_preload_libraries", "test_decoding")
-        .parameter("recovery_end_command", "touch recovery.ended")
         .build()?;
     cluster.start().await?;
     ensure!(cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await? == "n1");
@@ -40,14 +40,52 @@ async fn consumer_receives_no_commit(major: u32) -> Result<()> {
     cluster.node("n1").sql(CREATE_SLOT).await?;
     consume_until_copied(&cluster).await?;
 
+    let output = run_pgctl(
+        &cluster,
+        &[
+            "config",
+            "set",
+            "postgres.recovery_end_command=touch recovery.ended",
+        ],
+    )
+    .await?;
+    ensure!(
+        output.code == 0 && !output.stderr.contains("overrid"),
+        "{}",
+        output.stderr
+    );
     let standby = cluster.node("n2").pg_address()?;
+    let has_own_command = "SELECT current_setting('recovery_end_command') LIKE '%recovery.ended'";
+    wait_for_value(standby, has_own_command, "t").await?;
     cluster.node("n2").signal_agent(Signal::SIGKILL)?;
+    let senders = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'reader' AND active";
+    let mut streaming =
+        tokio::process::Command::new(binaries::postgres_version(major)?.join("pg_recvlogical"));
+    let target = format!(
+        "host={} port={} user=postgres dbname=postgres",
+        standby.ip(),
+        standby.port()
+    );
+    streaming.args([
+        "--start",
+        "--no-loop",
+        "--slot=reader",
+        "--file=-",
+        "--dbname",
+        &target,
+    ]);
+    let streaming = streaming.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
+    if major >= 16 {
+        wait_for_value(standby, senders, "1").await?;
+    }
     sql::query(standby, "SELECT pg_promote()").await?;
     ensure!(cluster.node("n2").data_dir()?.join("recovery.ended").exists());
     let insert = "SET synchronous_commit = local; INSERT INTO noted VALUES (99)";
     sql::query(standby, insert).await?;
     let received = format!("{:?}", sql::value(standby, CHANGES).await);
     ensure!(received.contains("serves-no-consumer"), "{received}");
+    let streamed = tokio::time::timeout(RECOVERY_TIMEOUT, streaming.wait_with_output()).await??;
+    ensure!(!String::from_utf8(streamed.stdout)?.contains("noted"));
 
     cluster.node_mut("n2").start().await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
@@ -55,7 +93,6 @@ async fn consumer_receives_no_commit(major: u32) -> Result<()> {
     cluster.node("n1").sql("INSERT INTO noted VALUES (1)").await?;
     cluster.pgctl_ok(&["switchover", "--yes", "--to", "n2"]).await?;
     assert_eq!(sql::value(standby, CHANGES).await?, "1");
-    assert_eq!(sql::value(standby, "SHOW dynamic_library_path").await?, "$libdir");
     Ok(())
 }
 
@@ -72,4 +109,21 @@ async fn a_consumer_receives_no_commit_on_15() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consumer_receives_no_commit_on_16() -> Result<()> {
     consumer_receives_no_commit(16).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_from_alter_system_follows_the_block_after_a_restart() -> Result<()> {
+    let lab = Lab::new()?;
+    let (fixture, _, standby) = super::start(&lab, &binaries::postgres_version(15)?).await?;
+    sql::query(standby, "ALTER SYSTEM SET recovery_end_command = 'touch own'").await?;
+    fixture
+        .cluster
+        .pgctl_ok(&["restart", &fixture.standbys[0], "--yes"])
+        .await?;
+    let command = sql::value(standby, "SHOW recovery_end_command").await?;
+    ensure!(
+        command.contains("serves-no-consumer") && command.ends_with("touch own"),
+        "{command}"
+    );
+    Ok(())
 }
