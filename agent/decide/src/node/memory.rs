@@ -9,11 +9,12 @@
 //! copy or rewind. The *client gate* is open while this node accepts writes.
 
 use super::streaming::{Streaming, StreamingState};
+use super::tenure;
 use super::{CopySource, Effect, LeaseView, RestoredData, StallDetector, StandbyLiveness};
 use agent_core::cluster::{ClusterState, RestorePhase, SyncRule};
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use agent_core::time::MonoTime;
-use agent_core::view::{ClusterView, PgObservation, Server, StandbyView};
+use agent_core::view::{ClusterView, PgObservation, REPORT_MAX_AGE, Server, StandbyView};
 use pg_formats::Lsn;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,6 +52,8 @@ pub struct NodeMemory {
     pub not_streaming_since: Option<MonoTime>,
     /// Since when copies of logical slots have been ready for a restart of this standby.
     pub slots_ready_since: Option<MonoTime>,
+    /// Since when as many other nodes have reported a running standby as a commit needs.
+    pub enough_standbys_since: Option<MonoTime>,
     /// Detects that a server which is not serving makes no progress.
     pub stall: StallDetector,
     /// The postmaster whose shutdown the agent has turned into a fast one.
@@ -246,6 +249,10 @@ impl Memory {
         let true_since = |earlier: Option<MonoTime>, holds: bool| holds.then(|| earlier.unwrap_or(now));
         memory.slots_ready_since = true_since(memory.slots_ready_since, pg.missing_slots.at_start);
         memory.primary_since = true_since(memory.primary_since, is_primary);
+        let others = state.data_members().filter(|(node, _)| *node != seen.me);
+        let reports = others.filter_map(|(node, _)| seen.reports.fresh(node, now, REPORT_MAX_AGE));
+        let has_enough = tenure::missing_standbys(state, reports.map(|it| &**it)) == 0;
+        memory.enough_standbys_since = true_since(memory.enough_standbys_since, has_enough);
         let restore = state.restores.running.as_ref();
         let is_restoring = restore.is_some_and(|restore| restore.phase != RestorePhase::Stopping);
         memory.restoring_since = true_since(memory.restoring_since, is_restoring);

@@ -21,6 +21,8 @@ mod first_commit;
 mod planned_stop;
 mod server_state;
 
+pub(super) use first_commit::missing_standbys;
+
 pub use server_state::REPLACED_DATA;
 
 use super::successor::{NoSuccessor, successor};

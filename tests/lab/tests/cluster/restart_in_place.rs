@@ -142,3 +142,45 @@ async fn a_query_that_blocks_the_only_standbys_replay_causes_no_failover() -> Re
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_standby_gets_time_to_connect_when_it_returns() -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let builder = Cluster::builder(&lab, "return").data_nodes(2).witnesses(1);
+    let mut cluster = builder.sync_mode("strict").timing("default").build()?;
+    ensure!(start_with_goods(&mut cluster).await?.0 == "n1");
+    let primary = cluster.node("n1");
+    primary
+        .sql("CREATE UNLOGGED TABLE scratch AS SELECT generate_series(1, 100)")
+        .await?;
+    let (server, postmaster) = (primary.pg_address()?, primary.postmaster_pid());
+    let rules = format!(
+        "table inet closed {{ chain o {{ type filter hook output priority 0; \
+         ip daddr {} tcp dport {} tcp flags syn drop; }}; }}",
+        server.ip(),
+        server.port()
+    );
+    nft(cluster.node("n2"), &[&rules])?;
+    let mut restart = tokio::process::Command::from(cluster.pgctl_command()?);
+    restart.args(["restart", "n1", "--in-place", "--yes"]);
+    let _client = restart.kill_on_drop(true).spawn()?;
+    wait_until("the primary has restarted", RECOVERY_TIMEOUT, || async {
+        ensure!(
+            primary
+                .postmaster_pid()
+                .is_some_and(|pid| Some(pid) != postmaster)
+        );
+        Ok(())
+    })
+    .await?;
+    cluster.cut("n2", "n1")?;
+    cluster.cut("n2", "w1")?;
+    // Outlast the limit of the first commit.
+    tokio::time::sleep(Duration::from_secs(22)).await;
+    cluster.heal()?;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    nft(cluster.node("n2"), &["delete table inet closed"])?;
+    ensure!(cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await? == "n1");
+    assert_eq!(sql::value(server, TIMELINE_AND_ROWS).await?, "00000002 100");
+    Ok(())
+}

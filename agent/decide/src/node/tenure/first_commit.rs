@@ -8,13 +8,16 @@
 use super::{Justification, Tenure, keep_during, release_to_successor};
 use crate::node::NodeView;
 use crate::node::successor::{NoSuccessor, successor};
-use agent_core::cluster::SyncMode;
+use agent_core::cluster::{ClusterState, SyncMode};
 use agent_core::view::{NodeReport, PrimaryView, Server};
 use std::time::Duration;
 use units::HumanDuration;
 
 /// How long a promoted server may wait for its first commit while no standby is catching up.
 pub(super) const FIRST_COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a standby that has just returned may take to connect and confirm the commit.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A streaming standby that lags by more bytes than this is still catching up.
 const CATCH_UP_BYTES: u64 = 16 << 20;
@@ -23,7 +26,9 @@ const CATCH_UP_BYTES: u64 = 16 << 20;
 pub(super) fn await_first_commit(view: &NodeView<'_>, primary: &PrimaryView) -> Tenure {
     let limit = first_commit_limit(view, primary);
     let is_stalled = view.memory.stall.stalled_for(view.now) >= limit;
-    if !is_stalled || view.peers.iter().any(|peer| is_catching_up(view, primary, peer)) {
+    let enough_since = view.memory.enough_standbys_since;
+    let has_just_returned = enough_since.is_some_and(|since| view.now.since(since) < RETURN_TIMEOUT);
+    if !is_stalled || has_just_returned || view.peers.iter().any(|peer| is_catching_up(view, primary, peer)) {
         return keep_during("waiting for the first commit to be acknowledged");
     }
     if view.state.promotion_pause().is_some() {
@@ -59,16 +64,24 @@ pub(super) fn blocks_commits(view: &NodeView<'_>, primary: &PrimaryView) -> bool
 
 /// Returns whether fewer standbys are running than a commit needs. Any other primary would then wait too.
 fn lacks_synchronous_standbys(view: &NodeView<'_>) -> bool {
-    let running = view.peers.iter().filter(|peer| {
-        let server = peer.pg.as_ref().map(|pg| &pg.server);
-        matches!(server, Some(Server::Standby(_))) && view.state.may_be_synchronous(peer.node)
-    });
-    let required = view.state.sync_rule().map_or(0, |rule| rule.k);
     // After a failover, this node would be a standby and the successor would not. That normally leaves the count
     // unchanged. It adds one if this node may be synchronous, and the successor may not and so was not counted.
     let failover_adds_standby = view.state.may_be_synchronous(view.me)
         && successor(view).is_ok_and(|it| !view.state.may_be_synchronous(it));
-    running.count() + usize::from(failover_adds_standby) < required as usize
+    missing_standbys(&view.state, view.peers.iter().map(|it| &**it)) > usize::from(failover_adds_standby)
+}
+
+/// Returns how many more standbys a commit needs than the reports of the `peers` show to be running.
+pub(in crate::node) fn missing_standbys<'a>(
+    state: &ClusterState,
+    peers: impl Iterator<Item = &'a NodeReport>,
+) -> usize {
+    let running = peers.filter(|peer| {
+        let server = peer.pg.as_ref().map(|pg| &pg.server);
+        matches!(server, Some(Server::Standby(_))) && state.may_be_synchronous(peer.node)
+    });
+    let required = state.sync_rule().map_or(0, |rule| rule.k);
+    (required as usize).saturating_sub(running.count())
 }
 
 /// Returns whether a standby has WAL to replay or receive before it can acknowledge a commit of any primary.
