@@ -68,9 +68,9 @@ fn command(own: &str) -> String {
          && mkdir $s/{DIRECTORY}; done",
         DATABASE.start
     );
-    // From version 16 on, a consumer may be streaming already. The brackets keep the pattern from matching this shell.
+    // From version 16 on, a consumer may be streaming already.
     let end_senders = "for p in /proc/[0-9]*; do test $p/cwd -ef . \
-        && grep -qs '^postgres: .*wal[s]ender ' $p/cmdline && kill ${p#/proc/}; done";
+        && grep -qsE '^postgres: (.*: )?walsender ' $p/cmdline && kill ${p#/proc/}; done";
     // The record exists only during the agent's own promotion.
     let record = promotion_record::FILE;
     format!("test -e {record} || ({block_slots}; {end_senders}; true); {own}")
