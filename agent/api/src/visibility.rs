@@ -4,7 +4,7 @@
 //! reports the nodes on which the change is not in effect.
 
 use agent_core::ids::NodeId;
-use agent_core::view::{Progress, Server};
+use agent_core::view::{PgObservation, Progress, SLOT_PREFIX, Server, SlotObstacle};
 use agent_ports::{Consensus, Overview};
 use std::time::Duration;
 
@@ -61,20 +61,32 @@ pub(super) async fn wait_until_left_sync_set(
     .await;
 }
 
-/// After a switchover: waits until the former primary streams from the new one, so that it can be the next target.
+/// After a switchover: waits until the former primary streams from the new one and has its slots, so that it can be the
+/// next primary.
 pub(super) async fn wait_until_rejoined(consensus: &dyn Consensus, overview: &dyn Overview, node: NodeId) {
     poll_until(REJOIN_TIMEOUT, || {
         let (state, view) = (consensus.state(), overview.view());
-        // Returns the state of a node's server from its latest report.
-        let server = |node| Some(&view.reports.get(&node)?.1.pg.as_ref()?.server);
-        let receives = matches!(server(node), Some(Server::Standby(standby))
+        let observation = |node| view.reports.get(&node)?.1.pg.as_ref();
+        let (former, primary) = (observation(node), state.holder.and_then(observation));
+        let lacks_slots = former.zip(primary).is_some_and(|(it, primary)| awaits_slots(it, primary));
+        let receives = matches!(former.map(|it| &it.server), Some(Server::Standby(standby))
             if standby.position.timeline == state.timeline && standby.receiver.as_ref().is_some_and(|it| it.streaming));
         // The node will not rejoin while the cluster is paused, an operator has fenced it, or it reports no progress.
         let stays_down = state.pause.is_some() || state.fenced.contains_key(&node) || progress(overview, node).is_none();
         // A single synchronous rule means that no change of the synchronous set is still in progress.
-        stays_down || (receives && state.sync.len() == 1)
+        stays_down || (receives && !lacks_slots && state.sync.len() == 1)
     })
     .await;
+}
+
+/// Returns whether `standby` lacks slots of `primary` that it will get without an operator. From version 17 on, a former
+/// primary drops its own slots at its first comparison, before PostgreSQL can make the copies.
+fn awaits_slots(standby: &PgObservation, primary: &PgObservation) -> bool {
+    use SlotObstacle::{ConsumerIsBehind, NotCompared, NotCopied};
+    let mut names = primary.slot_names.iter().flatten();
+    let is_unknown = standby.missing_slots.unchecked && names.any(|name| !name.starts_with(SLOT_PREFIX));
+    let mut obstacles = standby.slots_missing_from(Some(primary)).into_values();
+    is_unknown || obstacles.any(|it| matches!(it, NotCompared | NotCopied | ConsumerIsBehind))
 }
 
 /// Returns how far the node has acted on the log, or `None` if it is unresponsive or its agent is too old to report

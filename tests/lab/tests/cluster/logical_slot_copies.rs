@@ -283,3 +283,19 @@ async fn catalog_vacuum_does_not_invalidate_the_copy_of_a_starting_standby() -> 
     assert_eq!(sql::value(standby, COPIES).await?, "1");
     expect_after_failover(fixture, standby, "1").await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_former_primary_has_its_copy_when_a_switchover_returns() -> Result<()> {
+    let lab = Lab::new()?;
+    let (fixture, mut former, mut next) = start(&lab, &binaries::postgres_version(18)?).await?;
+    sql::query(former, CREATE_SLOT).await?;
+    wait_for_copies(&fixture.cluster, &["reader"]).await?;
+    for id in 0..3 {
+        sql::query(former, &format!("INSERT INTO noted VALUES ({id})")).await?;
+        fixture.cluster.pgctl_ok(&["switchover", "--yes"]).await?;
+        assert_eq!(sql::value(former, &format!("{COPIES} AND synced")).await?, "1");
+        std::mem::swap(&mut former, &mut next);
+    }
+    assert_eq!(sql::value(former, CHANGES).await?, "0,1,2");
+    Ok(())
+}
