@@ -145,6 +145,10 @@ pub(super) fn copy_from(
             let _operation_guard = server.operation_lock.lock().await;
             server.instance.reloader().reapply().await?;
         }
+        if server.instance.reloader().is_consumer_block_lifted().await? {
+            let _operation_guard = server.operation_lock.lock().await;
+            server.instance.reloader().restore_consumer_block().await?;
+        }
         Ok(result?)
     });
 }

@@ -31,7 +31,17 @@ pub(super) async fn mark_diverged(
             why,
             "the data directory has diverged and cannot be used until it is rewound"
         );
-        let text = format!("PostgreSQL was promoted or started as a primary outside pgctl: {why}");
+        let mut text = format!("PostgreSQL was promoted or started as a primary outside pgctl: {why}");
+        let observed = node.observed.borrow().clone();
+        let slots = Vec::from_iter(
+            observed
+                .iter()
+                .flat_map(|(_, pg)| pg.consumer_slots.keys().cloned()),
+        );
+        if !slots.is_empty() {
+            text.push_str("; a consumer that has read one of its logical slots since must be set up again: ");
+            text.push_str(&slots.join(", "));
+        }
         record_event(node, EventKind::PromotedOutsidePgctl, text);
     }
     Ok(())
