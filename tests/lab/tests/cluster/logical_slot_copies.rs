@@ -290,12 +290,17 @@ async fn the_former_primary_has_its_copy_when_a_switchover_returns() -> Result<(
     let (fixture, mut former, mut next) = start(&lab, &binaries::postgres_version(18)?).await?;
     sql::query(former, CREATE_SLOT).await?;
     wait_for_copies(&fixture.cluster, &["reader"]).await?;
-    for id in 0..3 {
+    // Slow logins widen the interval in which the former primary has no copy.
+    let slow_logins = ["config", "set", "postgres.post_auth_delay=1"];
+    fixture.cluster.pgctl_ok(&slow_logins).await?;
+    for id in 0..2 {
         sql::query(former, &format!("INSERT INTO noted VALUES ({id})")).await?;
         fixture.cluster.pgctl_ok(&["switchover", "--yes"]).await?;
+        let slot = slot_status(&fixture.cluster, "reader").await?;
+        ensure!(slot["protected"] == true, "{slot}");
         assert_eq!(sql::value(former, &format!("{COPIES} AND synced")).await?, "1");
         std::mem::swap(&mut former, &mut next);
     }
-    assert_eq!(sql::value(former, CHANGES).await?, "0,1,2");
+    assert_eq!(sql::value(former, CHANGES).await?, "0,1");
     Ok(())
 }
