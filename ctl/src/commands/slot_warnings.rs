@@ -1,4 +1,4 @@
-//! Says before an operation which replication slots it would lose, or leave without a copy.
+//! Says which replication slots an operation would lose, or leaves without a copy.
 
 use super::effect::warn;
 use proto::control::{Cluster, SlotStatus};
@@ -38,12 +38,26 @@ pub(super) fn before_promoting(cluster: &Cluster, target: Option<&str>) {
                     "node \"{node}\" has no copy of logical replication slot \"{name}\""
                 ));
             }
-            None if !slot.protected => warn(&format!(
-                "logical replication slot \"{name}\" can be lost: {}",
-                slot.risk
-            )),
-            _ => {}
+            None => warn_if_unprotected(slot),
+            Some(_) => {}
         }
+    }
+}
+
+/// Warns about the new primary's slots that a failover could lose.
+pub(super) fn after_switchover(cluster: &Cluster) {
+    let slots = cluster.safety.iter().flat_map(|safety| &safety.slots);
+    slots
+        .filter(|slot| slot.node == cluster.holder)
+        .for_each(warn_if_unprotected);
+}
+
+fn warn_if_unprotected(slot: &SlotStatus) {
+    if !slot.protected {
+        let SlotStatus { name, risk, .. } = slot;
+        warn(&format!(
+            "logical replication slot \"{name}\" can be lost: {risk}"
+        ));
     }
 }
 

@@ -74,7 +74,14 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
             print_stage,
         )
         .await?;
-    finish(ctx, &last_progress)
+    finish(ctx, &last_progress)?;
+    match ctx.session.cluster().await {
+        Ok(cluster) => super::slot_warnings::after_switchover(&cluster),
+        Err(_) => {
+            super::effect::warn("could not check the replication slots afterward; see \"pgctl status\"")
+        }
+    }
+    Ok(())
 }
 
 /// Shows the problems of the node `to`, or without one, those of every node other than the primary `from`.

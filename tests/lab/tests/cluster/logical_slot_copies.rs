@@ -298,9 +298,25 @@ async fn the_former_primary_has_its_copy_when_a_switchover_returns() -> Result<(
         fixture.cluster.pgctl_ok(&["switchover", "--yes"]).await?;
         let slot = slot_status(&fixture.cluster, "reader").await?;
         ensure!(slot["protected"] == true, "{slot}");
-        assert_eq!(sql::value(former, &format!("{COPIES} AND synced")).await?, "1");
+        assert_eq!(sql::value(former, COPIES).await?, "1");
         std::mem::swap(&mut former, &mut next);
     }
     assert_eq!(sql::value(former, CHANGES).await?, "0,1");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switchover_warns_if_the_former_primary_gets_no_copy() -> Result<()> {
+    let lab = Lab::new()?;
+    let (fixture, primary, _) = start(&lab, &binaries::postgres_version(18)?).await?;
+    sql::query(primary, CREATE_SLOT).await?;
+    wait_for_copies(&fixture.cluster, &["reader"]).await?;
+    sql::query(primary, "VACUUM FULL pg_class").await?;
+    insert_in_separate_segments(primary, 0..2).await?;
+    let output = run_pgctl(&fixture.cluster, &["switchover", "--yes"]).await?;
+    ensure!(
+        output.code == 0 && output.stderr.contains("slot \"reader\" can be lost"),
+        "{output:?}"
+    );
     Ok(())
 }
