@@ -73,7 +73,8 @@ fn command(own: &str) -> String {
         && grep -qsE '^postgres: (.*: )?walsender ' $p/cmdline && kill ${p#/proc/}; done";
     // The record exists only during the agent's own promotion.
     let record = promotion_record::FILE;
-    format!("test -e {record} || ({block_slots}; {end_senders}; true); {own}")
+    // The shell runs the first line even if the second has a syntax error.
+    format!("test -e {record} || ({block_slots}; {end_senders}; true)\n{own}")
 }
 
 #[cfg(test)]
@@ -82,7 +83,13 @@ mod tests {
 
     #[test]
     fn only_a_manual_promotion_blocks_the_logical_slots() {
-        for (is_manual, own) in [(true, ""), (true, "touch own"), (false, "touch own")] {
+        const INVALID: &str = "echo it's";
+        for (is_manual, own) in [
+            (true, ""),
+            (true, "touch own"),
+            (false, "touch own"),
+            (true, INVALID),
+        ] {
             let dir = tempfile::tempdir().unwrap();
             let slot = |name: &str| dir.path().join("pg_replslot").join(name);
             for (name, database) in [("logical", 5_u32), ("physical", 0)] {
@@ -99,12 +106,12 @@ mod tests {
             assert!(
                 output
                     .as_ref()
-                    .is_ok_and(|it| it.status.success() && it.stderr.is_empty()),
+                    .is_ok_and(|it| own == INVALID || (it.status.success() && it.stderr.is_empty())),
                 "{output:?}"
             );
             assert_eq!(slot("logical").join(DIRECTORY).exists(), is_manual);
             assert!(!slot("physical").join(DIRECTORY).exists());
-            assert_eq!(dir.path().join("own").exists(), !own.is_empty());
+            assert_eq!(dir.path().join("own").exists(), own == "touch own");
             remove_consumer_block(dir.path()).unwrap();
             assert!(!slot("logical").join(DIRECTORY).exists());
         }
