@@ -22,7 +22,7 @@ fn draw(seed: u64, purpose: impl Hash) -> u64 {
 }
 
 /// Runs the requests that `choose` selects from all that the history allows.
-async fn check(choose: impl Fn(Vec<Request>) -> Vec<Request>) -> Result<()> {
+async fn check(choose: impl Fn(&History, Vec<Request>) -> Vec<Request>) -> Result<()> {
     let seed = std::env::var("PGCTL_TEST_SEED").map_or(Ok(1), |text| text.parse())?;
     let lab = Lab::new()?;
     let Some(history) = History::generate(&lab, seed).await? else {
@@ -30,7 +30,7 @@ async fn check(choose: impl Fn(Vec<Request>) -> Vec<Request>) -> Result<()> {
     };
     let mut all = requests::all(&history);
     all.sort_by_cached_key(|request| draw(seed, request));
-    let mut chosen = choose(all);
+    let mut chosen = choose(&history, all);
     // The cluster is down during the last destinations.
     chosen.sort_by_key(|request| request.destination);
     let mut runner = Runner::new(&lab, &history).await?;
@@ -76,7 +76,7 @@ fn cover(all: &[Request], is_wanted: impl Fn(Destination) -> bool, limit: usize)
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_run() -> Result<()> {
-    check(|all| {
+    check(|history, all| {
         let limit = |destination| {
             if destination == Destination::Preview {
                 25
@@ -87,15 +87,15 @@ async fn short_run() -> Result<()> {
         let mut chosen = Destination::ALL
             .map(|one| cover(&all, |it| it == one, limit(one)))
             .concat();
-        chosen.push(time_of_the_commit_before_the_first_backup(all));
+        chosen.push(time_of_the_commit_before_the_first_backup(history, all));
         chosen
     })
     .await
 }
 
-/// The backup ends after that time but before the next commit, so it has exactly the rows of the target. The second
-/// repository has expired nothing.
-fn time_of_the_commit_before_the_first_backup(all: Vec<Request>) -> Request {
+/// Recovery stops before the next commit, of any transaction. That is possible if the backup has ended by then. The
+/// second repository has expired nothing.
+fn time_of_the_commit_before_the_first_backup(history: &History, all: Vec<Request>) -> Request {
     let is_wanted = |it: &Request| {
         (it.destination, it.repository) == (Destination::Directory, Some(1))
             && it.rows == [1]
@@ -105,14 +105,18 @@ fn time_of_the_commit_before_the_first_backup(all: Vec<Request>) -> Request {
         .into_iter()
         .find(is_wanted)
         .expect("every history has this request");
-    request.verdict = Verdict::Possible;
+    request.verdict = if history.commits_within_first_backup.is_empty() {
+        Verdict::Possible
+    } else {
+        Verdict::Impossible
+    };
     request
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by make oracle"]
 async fn long_run() -> Result<()> {
-    check(|mut all| {
+    check(|_, mut all| {
         let restores = cover(&all, |it| it != Destination::Preview, usize::MAX);
         all.retain(|it| it.destination == Destination::Preview);
         [all, restores].concat()

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::process::Command;
 use std::{fmt, fs};
 
 pub const ROWS: &str = "SELECT coalesce(string_agg(id::text, ' ' ORDER BY id), '') FROM ledger";
@@ -62,6 +63,8 @@ pub struct History {
     pub cluster: Cluster,
     pub commits: Vec<Commit>,
     pub backups: Vec<Backup>,
+    /// The commits between the first row and the end of the first backup. The agents' probes commit at any time.
+    pub commits_within_first_backup: Vec<String>,
     /// The rows at the end.
     pub rows: Vec<usize>,
     pub tablespace: PathBuf,
@@ -78,6 +81,11 @@ impl fmt::Display for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.commits.iter().try_for_each(|it| writeln!(f, "{it:?}"))?;
         self.backups.iter().try_for_each(|it| writeln!(f, "{it:?}"))?;
+        writeln!(
+            f,
+            "within the first backup: {:?}",
+            self.commits_within_first_backup
+        )?;
         f.write_str(&self.expiration)
     }
 }
@@ -90,7 +98,7 @@ fn shift_clock(cluster: &mut Cluster, seconds: i64) -> Result<()> {
         include_str!("../../../../jepsen-style/src/nemesis/shifted_clock.c"),
     )?;
     fs::write(&offset, seconds.to_string())?;
-    let mut compiler = std::process::Command::new("cc");
+    let mut compiler = Command::new("cc");
     compiler
         .args(["-shared", "-fPIC", "-o"])
         .args([&library, &source]);
@@ -111,8 +119,10 @@ impl History {
         let Some(mut history) = History::start(lab, seed).await? else {
             return Ok(None);
         };
+        let start = sql::value(history.server()?, "SELECT pg_current_wal_insert_lsn()").await?;
         history.commit(false).await?;
         history.back_up(true, &[]).await?;
+        history.commits_within_first_backup = history.commits_until_backup_end(&start)?;
         let mut events = [
             Event::FullBackup,
             Event::IncrementalBackup,
@@ -177,6 +187,7 @@ impl History {
             cluster,
             commits: Vec::new(),
             backups: Vec::new(),
+            commits_within_first_backup: Vec::new(),
             rows: Vec::new(),
             tablespace,
             repositories: [near, far],
@@ -269,6 +280,31 @@ impl History {
         self.commits.push(commit);
         self.rows.push(row);
         Ok(())
+    }
+
+    /// Returns `pg_waldump`'s lines for the commits between the first row, which follows `start`, and a backup's end.
+    fn commits_until_backup_end(&self, start: &str) -> Result<Vec<String>> {
+        let (node, first) = (self.cluster.node(&self.primary), &self.commits[0]);
+        let bin_dir = &node.config.postgres.as_ref().context("a server")?.bin_dir;
+        // Its exit code tells nothing, because it fails at the end of the WAL.
+        let output = Command::new(bin_dir.join("pg_waldump"))
+            .args([
+                "--start",
+                start,
+                "--timeline",
+                &first.timeline.to_string(),
+                "--path",
+            ])
+            .arg(node.data_dir()?.join("pg_wal"))
+            .output()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let (records, _) = text
+            .split_once("desc: BACKUP_END")
+            .with_context(|| format!("{output:?}"))?;
+        let mut commits = records.lines().filter(|line| line.contains("desc: COMMIT"));
+        let own = format!(" {}, lsn:", first.xid);
+        ensure!(commits.any(|line| line.contains(&own)), "{records}");
+        Ok(commits.map(str::to_owned).collect())
     }
 
     /// Returns the IDs of the complete backups in the first repository.
