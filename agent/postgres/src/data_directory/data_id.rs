@@ -12,10 +12,11 @@ use crate::PgError;
 use crate::data_directory::durable_file::sync_parent;
 use agent_core::ids::DataId;
 use agent_ports::checksummed::{self, Checksummed};
+use parking_lot::{Mutex, MutexGuard};
 use pg_formats::TimelineId;
 use serde::{Deserialize, Serialize};
 use std::fs::{File, Metadata, OpenOptions};
-use std::io::Write;
+use std::io::{self, BufReader, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
@@ -23,6 +24,10 @@ use std::time::UNIX_EPOCH;
 const ID_FILE: &str = "pgctl.data";
 /// PostgreSQL renames this file as soon as recovery has begun.
 const BACKUP_LABEL: &str = "backup_label";
+
+/// Held from reading the file until replacing it, because an observation can assign an ID while an action changes the
+/// mark.
+static WRITE_LOCK: Mutex<()> = Mutex::new(());
 
 /// The identity of a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,39 +68,70 @@ impl FileId {
     }
 }
 
-/// Reads the identity. A damaged file counts as missing: the directory gets a new ID, and is no longer evidence of
-/// commits acknowledged under the old one.
+/// Reads the identity. If the file cannot be read, the directory has no ID for now.
 pub(crate) fn read(data_dir: &Path) -> DataIdentity {
+    try_read(data_dir).unwrap_or_default()
+}
+
+/// Reads the identity. A damaged file counts as missing: the directory gets a new ID, and is no longer evidence of
+/// commits acknowledged under the old one. An error that says nothing about the file's contents is returned.
+pub(crate) fn try_read(data_dir: &Path) -> Result<DataIdentity, PgError> {
     let path = data_dir.join(ID_FILE);
     let read = || {
-        let bytes = os_account::managed::read(&path).ok()?;
-        let Checksummed::Valid(text) = checksummed::decode(&bytes) else {
-            return None;
-        };
-        let stored: StoredIdentity = serde_json::from_str(text).ok()?;
-        let is_original = stored.file == FileId::of(&std::fs::metadata(&path).ok()?);
-        Some(DataIdentity {
-            id: is_original.then_some(stored.id),
-            diverged: stored.strayed,
-        })
+        // The path can name another file at any moment, so the contents and the inode come from one descriptor.
+        let file = os_account::managed::open(&path, File::options().read(true), 0)?;
+        let file_id = FileId::of(&file.metadata()?);
+        Ok(decode(&limits::read_from(BufReader::new(file))?, file_id))
     };
-    read().unwrap_or_default()
+    match read() {
+        Ok(identity) => Ok(identity.unwrap_or_default()),
+        Err(error) if is_missing_or_unusable(&error) => Ok(DataIdentity::default()),
+        Err(error) => Err(PgError::file("read", &path)(error)),
+    }
+}
+
+fn is_missing_or_unusable(error: &io::Error) -> bool {
+    use ErrorKind::{FileTooLarge, InvalidInput, NotFound, PermissionDenied};
+    matches!(
+        error.kind(),
+        NotFound | PermissionDenied | InvalidInput | FileTooLarge
+    )
+}
+
+/// Decodes the contents of `file`. Returns `None` if they are damaged.
+fn decode(bytes: &[u8], file: FileId) -> Option<DataIdentity> {
+    let Checksummed::Valid(text) = checksummed::decode(bytes) else {
+        return None;
+    };
+    let stored: StoredIdentity = serde_json::from_str(text).ok()?;
+    Some(DataIdentity {
+        id: (stored.file == file).then_some(stored.id),
+        diverged: stored.strayed,
+    })
 }
 
 /// Gives the directory a new ID, unless it has one of its own.
 pub(crate) fn ensure(data_dir: &Path) -> Result<DataIdentity, PgError> {
-    let existing = read(data_dir);
+    // The usual observation does not wait for a writer.
+    let existing = try_read(data_dir)?;
     if existing.id.is_some() {
         return Ok(existing);
     }
-    write(data_dir, DataId(rand::random()), existing.diverged)
+    let lock = WRITE_LOCK.lock();
+    let existing = try_read(data_dir)?;
+    if existing.id.is_some() {
+        return Ok(existing);
+    }
+    write(&lock, data_dir, DataId(rand::random()), existing.diverged)
 }
 
 /// Marks the directory as diverged until it is rewound or replaced. Returns whether it had no such mark.
 pub(crate) fn mark_diverged(data_dir: &Path, why: &str) -> Result<bool, PgError> {
+    let lock = WRITE_LOCK.lock();
+    // The mark matters more than the ID, so it also replaces a file that cannot be read.
     let before = read(data_dir);
     let id = before.id.unwrap_or_else(|| DataId(rand::random()));
-    write(data_dir, id, Some(why.to_owned()))?;
+    write(&lock, data_dir, id, Some(why.to_owned()))?;
     Ok(before.diverged.is_none())
 }
 
@@ -105,14 +141,24 @@ impl crate::DataDirectory<'_> {
     /// # Errors
     /// Fails if the identity file cannot be written.
     pub async fn clear_diverged(self) -> Result<(), PgError> {
-        let clear = self
-            .instance
-            .run_blocking(|instance| write(&instance.config().data_dir, DataId(rand::random()), None));
+        let clear = self.instance.run_blocking(|instance| {
+            write(
+                &WRITE_LOCK.lock(),
+                &instance.config().data_dir,
+                DataId(rand::random()),
+                None,
+            )
+        });
         clear.await.map(drop)
     }
 }
 
-fn write(data_dir: &Path, id: DataId, diverged: Option<String>) -> Result<DataIdentity, PgError> {
+fn write(
+    _lock: &MutexGuard<'_, ()>,
+    data_dir: &Path,
+    id: DataId,
+    diverged: Option<String>,
+) -> Result<DataIdentity, PgError> {
     let path = data_dir.join(ID_FILE);
     let temp_path = data_dir.join(format!("{ID_FILE}.new"));
     // An interrupted write by an earlier release can leave a file that root owns.
@@ -227,11 +273,46 @@ mod tests {
         assert!(!mark_diverged(dir.path(), "another timeline").expect("written"));
     }
 
+    /// The node loop observes the directory while an action changes the file.
+    #[test]
+    fn a_concurrent_observation_changes_neither_the_id_nor_the_mark() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path();
+        for round in 0..200 {
+            // In every second round, the observation also has to assign the ID.
+            crate::data_directory::durable_file::remove(&path.join(ID_FILE)).expect("removed");
+            let before = (round % 2 == 0).then(|| ensure(path).expect("written").id);
+            let observed = std::thread::scope(|scope| {
+                let marking = scope.spawn(|| mark_diverged(path, "pg_promote"));
+                let mut ids = vec![ensure(path).expect("observed").id];
+                while !marking.is_finished() {
+                    ids.push(ensure(path).expect("observed").id);
+                }
+                assert!(marking.join().expect("no panic").expect("written"));
+                ids
+            });
+            let after = read(path);
+            assert_eq!(after.diverged.as_deref(), Some("pg_promote"));
+            assert!(observed.into_iter().chain(before).all(|id| id == after.id));
+        }
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_read_is_not_replaced() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join(ID_FILE);
+        // Reading this file at offset 0 gives an I/O error.
+        std::os::unix::fs::symlink("/proc/self/mem", &path).expect("linked");
+        assert!(ensure(dir.path()).is_err());
+        assert!(path.is_symlink());
+    }
+
     #[test]
     fn damaged_file_counts_as_missing() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         ensure(dir.path()).expect("written");
         std::fs::write(dir.path().join(ID_FILE), "sealed\n{}\n00000000\n").expect("written");
         assert_eq!(read(dir.path()), DataIdentity::default());
+        assert!(ensure(dir.path()).expect("written").id.is_some());
     }
 }

@@ -108,7 +108,7 @@ impl Rewinder<'_> {
     fn report_unchanged(self, fork: Position) -> Result<RewindReport, PgError> {
         // The data is marked as diverged if the server ran as a primary without the cluster's permission. It may have
         // written other WAL at the same positions, which no rewind would undo.
-        if let Some(why) = super::data_id::read(&self.config.data_dir).diverged {
+        if let Some(why) = super::data_id::try_read(&self.config.data_dir)?.diverged {
             return Err(PgError::NotRewindable { why });
         }
         Ok(RewindReport {

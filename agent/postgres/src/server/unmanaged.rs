@@ -128,7 +128,7 @@ impl Lifecycle<'_> {
 
     fn require_usable_data(self) -> Result<(), PgError> {
         let why = match self.instance.observer().condition() {
-            DataDirCondition::Usable => data_id::read(&self.config.data_dir).diverged,
+            DataDirCondition::Usable => data_id::try_read(&self.config.data_dir)?.diverged,
             DataDirCondition::Absent => Some(NO_DATA.to_owned()),
             DataDirCondition::HalfRewound(why) | DataDirCondition::Unusable(why) => Some(why),
         };
