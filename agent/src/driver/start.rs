@@ -221,8 +221,12 @@ pub(super) fn record_control(
     let is_recorded = !pg.has_outside_writes && node.lock_state().controlled_postmaster == pg.postmaster_pid;
     if is_controlled && !is_recorded {
         let (task_node, instance, pid) = (node.clone(), server.instance.clone(), pg.postmaster_pid);
+        let had_outside_writes = pg.has_outside_writes;
         spawn_background(node, BackgroundTask::RecordControl, async move {
-            instance.data_directory().record_control().await?;
+            instance
+                .data_directory()
+                .record_control(had_outside_writes)
+                .await?;
             task_node.lock_state().controlled_postmaster = pid;
             // The next observation may still show outside writes. Keep this task running, so that it is not repeated.
             tokio::time::sleep(Duration::from_secs(1)).await;

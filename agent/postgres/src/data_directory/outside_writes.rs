@@ -10,7 +10,7 @@ use super::durable_file;
 use crate::configuration::conf::settings_in;
 use crate::{DataDirectory, PgError};
 use pg_formats::ControlState;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 /// The marker file, relative to the data directory. Base backups and `pg_rewind` omit a file with the prefix
@@ -116,22 +116,45 @@ impl DataDirectory<'_> {
     }
 
     /// Records that the agent controls the running server, and that the cluster has all its commits.
+    /// `had_outside_writes` is from the observation that showed this.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub async fn record_control(self) -> Result<(), PgError> {
-        let record = |instance: &crate::Instance| {
+    pub async fn record_control(self, had_outside_writes: bool) -> Result<(), PgError> {
+        let record = move |instance: &crate::Instance| {
             if let Some(start) = instance.data_directory().last_start() {
                 let path = instance.state_dir().join(KNOWN_START);
                 agent_ports::durable::replace(&path, start.to_string().as_bytes())
                     .map_err(PgError::file("write", &path))?;
             }
-            let marker = instance.data_dir().join(MARKER);
-            match marker.exists() {
-                true => durable_file::remove(&marker),
-                false => Ok(()),
-            }
+            remove_observed_marker(instance.data_dir(), had_outside_writes)
         };
         self.instance.run_blocking(record).await
+    }
+}
+
+/// Removes the marker, unless it was created after the observation, for a manual promotion since then.
+fn remove_observed_marker(data_dir: &Path, was_observed: bool) -> Result<(), PgError> {
+    let marker = data_dir.join(MARKER);
+    match was_observed && marker.exists() {
+        true => durable_file::remove(&marker),
+        false => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_marker_that_is_newer_than_the_observation_is_kept() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let marker = dir.path().join(MARKER);
+        std::fs::create_dir(dir.path().join("base")).expect("created");
+        std::fs::write(&marker, "").expect("written");
+        remove_observed_marker(dir.path(), false).expect("kept");
+        assert!(marker.exists());
+        remove_observed_marker(dir.path(), true).expect("removed");
+        assert!(!marker.exists());
     }
 }
