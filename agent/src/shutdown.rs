@@ -11,6 +11,7 @@ use agent_core::view::WatchdogState;
 use agent_ports::service_manager;
 use agent_postgres::Instance;
 use agent_upgrade::{NewAgentRequest, NodeFile};
+use anyhow::Context;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -18,6 +19,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a reload waits for another operation on the server. A long one must not hold up a change of the node file.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 static RESTART_REQUEST: Notify = Notify::const_new();
 static IS_RESTARTING: AtomicBool = AtomicBool::new(false);
@@ -37,6 +40,25 @@ impl StopTargets {
     fn send_to_new_agent(&self, request: NewAgentRequest) {
         // Without a receiver there is no such agent.
         let _ = self.new_agent.get().map(|requests| requests.send(request));
+    }
+
+    /// Reloads the configuration of the server, if it is running.
+    async fn reload_server(&self) -> anyhow::Result<()> {
+        let Some(server) = self.server.get().filter(|it| it.postmaster().borrow().is_some()) else {
+            return Ok(());
+        };
+        // A reload can rewrite `postgresql.conf`, as other operations do.
+        let _operation_guard = match self.node.get().and_then(|node| node.server.as_ref()) {
+            Some(managed) => {
+                let lock = tokio::time::timeout(OPERATION_TIMEOUT, managed.operation_lock.lock());
+                Some(
+                    lock.await
+                        .context("another operation on the server is still in progress")?,
+                )
+            }
+            None => None,
+        };
+        Ok(server.reloader().reload_configuration().await?)
     }
 
     /// Stops the new cluster's agent, if there is one, and then the server.
@@ -93,16 +115,9 @@ async fn reload_on_sighup(mut hangups: Signal, targets: &StopTargets, file: &Nod
     loop {
         hangups.recv().await;
         targets.send_to_new_agent(NewAgentRequest::Reload);
-        let mut result = Ok(());
-        if let Some(server) = targets
-            .server
-            .get()
-            .filter(|it| it.postmaster().borrow().is_some())
-        {
-            let reloaded = server.reloader().reload_configuration().await;
-            result =
-                reloaded.map_err(|error| format!("could not reload the PostgreSQL configuration: {error}"));
-        }
+        let reloaded = targets.reload_server().await;
+        let mut result =
+            reloaded.map_err(|error| format!("could not reload the PostgreSQL configuration: {error}"));
         match reload::find_change(&file.path, text, &file.config) {
             // The old cluster's agent restarts the new one when it changes that one's file.
             Ok(Change::Restart) if file.predecessor.is_none() => {
