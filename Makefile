@@ -4,7 +4,7 @@ SHELL := /bin/bash -o pipefail
 .DEFAULT_GOAL := help
 
 # Warnings are errors only on this compiler, so that the new lints of a later release do not break CI.
-LINT_RUST := 1.95
+LINT_RUST := 1.100
 DENY_WARNINGS = $(findstring rustc $(LINT_RUST).,$(shell rustc --version))
 # For `make install` and `make package`.
 PREFIX ?= /usr/local

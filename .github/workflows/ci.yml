@@ -14,7 +14,7 @@ concurrency:
 
 env:
   # Overrides rust-toolchain.toml. Warnings are errors only if this equals LINT_RUST in the Makefile.
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
   # Downloaded servers and tools, and the binaries of releases.
   PGCTL_PG_PREFIX: /var/cache/pgctl/pg
 
@@ -31,7 +31,7 @@ jobs:
           - { slice: quick, command: make test }
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     timeout-minutes: 90
     steps:

@@ -10,7 +10,7 @@ permissions:
   contents: read
 
 env:
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
   # Each run has a million seeds of its own. Every command prints the seed that has failed.
   SEED: ${{ github.run_number }}000000
 
@@ -33,7 +33,7 @@ jobs:
           - make soak MINUTES=240
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     timeout-minutes: 350
     steps:

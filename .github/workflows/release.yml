@@ -11,13 +11,13 @@ permissions:
 concurrency: release
 
 env:
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
 
 jobs:
   # The build runs the code of every dependency, so it does not get the signing key.
   build:
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
@@ -38,7 +38,7 @@ jobs:
   publish:
     needs: build
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 30
     environment: github-pages
     permissions:
