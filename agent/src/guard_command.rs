@@ -104,7 +104,6 @@ impl Freezer for CgroupFreezer {
 
 /// Returns the callback with which the agent and the guard kill the server. It does nothing if a test has disabled
 /// `rule`.
-#[must_use]
 pub fn kill_callback(killer: TreeKiller, rule: Rule) -> Kill {
     Box::new(move |deadline| match rule.is_off() {
         true => Ok(KillOutcome::default()),

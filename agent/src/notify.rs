@@ -3,7 +3,6 @@
 use crate::driver::node::Node;
 use agent_core::view::Server;
 use sd_notify::NotifyState;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -52,7 +51,7 @@ pub fn stopping() {
 }
 
 /// Keeps extending the stop timeout. The unit's `TimeoutStopSec=` then applies only to a hung agent.
-pub async fn extend_stop_timeout() -> Infallible {
+pub async fn extend_stop_timeout() -> ! {
     STOPPING.store(true, Ordering::Relaxed);
     loop {
         send(&[
@@ -64,7 +63,7 @@ pub async fn extend_stop_timeout() -> Infallible {
 }
 
 /// Feeds systemd's watchdog while the agent waits to join its cluster.
-pub async fn keep_alive_without_a_cluster() -> Infallible {
+pub async fn keep_alive_without_a_cluster() -> ! {
     loop {
         send(&[NotifyState::Watchdog]);
         tokio::time::sleep(NOTIFY_INTERVAL).await;

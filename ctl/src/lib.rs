@@ -54,7 +54,6 @@ fn command() -> clap::Command {
 }
 
 /// Runs the command in the arguments of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args_os()
         .map(|word| word.to_string_lossy().into_owned())

@@ -125,7 +125,7 @@ impl Control for ControlService {
         };
         self.change(Command::PlanSwitchover {
             request: Some(request),
-            planned: Some(planned).filter(|_| due_unix_ms > 0),
+            planned: (due_unix_ms > 0).then_some(planned),
             why: "canceled by an operator".to_owned(),
             at: now(),
         })

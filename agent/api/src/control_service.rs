@@ -90,7 +90,7 @@ impl ControlService {
         if unix_ms > 0 {
             require_upgrade_level(&self.consensus.state(), "pauses with an end time")?;
         }
-        Ok(Some(WallTime(unix_ms)).filter(|_| unix_ms > 0))
+        Ok((unix_ms > 0).then_some(WallTime(unix_ms)))
     }
 
     pub(super) fn assess_failover(&self, state: &ClusterState, to: NodeId) -> FailoverRisk {

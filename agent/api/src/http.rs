@@ -14,7 +14,6 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::fmt::Write;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -188,7 +187,7 @@ where
             if Endpoint::from_path(request.uri().path()) == Some(Endpoint::Primary) {
                 responder.wait_for_promotion().await;
             }
-            Ok::<_, Infallible>(responder.handle(&request))
+            Ok::<_, !>(responder.handle(&request))
         }
     });
     let connection = http1::Builder::new()

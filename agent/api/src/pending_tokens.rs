@@ -4,7 +4,6 @@ use agent_core::cluster::{Command, CredentialChange, UPGRADE_LEVEL};
 use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
 use agent_ports::Consensus;
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 use trust::Role;
@@ -13,9 +12,9 @@ use trust::join_token::PendingTokens;
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until it is dropped.
-pub(super) async fn register(secret_file: Option<&Path>, consensus: &dyn Consensus) -> Infallible {
+pub(super) async fn register(secret_file: Option<&Path>, consensus: &dyn Consensus) -> ! {
     let Some(file) = secret_file.map(PendingTokens::next_to) else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     };
     // The error means that the agent is stopping.
     let _ = consensus

@@ -71,7 +71,7 @@ impl RpcContext {
 /// Returns the hexadecimal SHA-256 of a member list sorted by name. Nodes bootstrap a cluster together only if their
 /// hashes match.
 fn members_hash(sorted: &[InitialMember]) -> String {
-    format!("{:x}", Sha256::digest(wire::to_json(&sorted)))
+    hex::encode(Sha256::digest(wire::to_json(&sorted)))
 }
 
 #[cfg(test)]

@@ -12,8 +12,7 @@ pub fn new_secrets() -> Secrets {
 }
 
 fn password() -> String {
-    let bytes = rand::random::<[u8; 32]>();
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(rand::random::<[u8; 32]>())
 }
 
 #[cfg(test)]

@@ -10,7 +10,6 @@ use agent_core::rollout::conflicting_modes;
 use agent_ports::SqlError;
 use futures::future::Either;
 use pg_client::{Row, RowError};
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -180,7 +179,7 @@ pub(super) async fn measure_stall<T>(agent: &Db, pid: i32, work: impl Future<Out
     (outcome, longest.into_inner())
 }
 
-async fn sample_waits(agent: &Db, sql: &str, longest: &AtomicU64) -> Infallible {
+async fn sample_waits(agent: &Db, sql: &str, longest: &AtomicU64) -> ! {
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         // PostgreSQL 13 has no `waitstart`, so the query fails there and no wait is recorded.

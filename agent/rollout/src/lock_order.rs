@@ -10,7 +10,6 @@
 
 use super::sql::Db;
 use pg_client::{Row, RowError};
-use std::convert::Infallible;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -85,7 +84,7 @@ impl WaitTimer {
     }
 
     /// Cancels a wait of the backend `pid` once its waits add up to more than `limit`. Zero means no limit.
-    pub(super) async fn enforce(&self, agent: &Db, pid: i32, limit: Duration) -> Infallible {
+    pub(super) async fn enforce(&self, agent: &Db, pid: i32, limit: Duration) -> ! {
         let cancel = format!("SELECT pg_cancel_backend(pid) FROM pg_locks WHERE pid = {pid} AND NOT granted");
         let started = Instant::now();
         let mut sampled_at = Instant::now();

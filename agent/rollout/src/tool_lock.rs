@@ -7,7 +7,6 @@ use super::job::{Job, StepFailure};
 use super::sql::Db;
 use agent_core::ids::RequestId;
 use agent_core::rollout::TOOL_LOCKS;
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
@@ -95,7 +94,7 @@ impl ToolLock {
 
     /// Cancels each session that waits for the locks while a step waits for that session's snapshot. The server cannot
     /// see this deadlock, because the step and the locks are in different sessions.
-    pub(super) async fn break_deadlocks(&self) -> Infallible {
+    pub(super) async fn break_deadlocks(&self) -> ! {
         const CANCEL: &str = "SELECT pg_cancel_backend(tool.pid) FROM pg_locks tool, pg_stat_activity step \
             WHERE tool.locktype = 'advisory' AND NOT tool.granted AND pg_backend_pid() = ANY (pg_blocking_pids(tool.pid)) \
             AND step.application_name = 'pgctl-rollout' AND tool.pid = ANY (pg_blocking_pids(step.pid))";

@@ -14,7 +14,6 @@ use agent_core::cluster::{
 };
 use agent_ports::wall_time::stamp;
 use agent_ports::{Consensus, failpoint};
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -118,7 +117,7 @@ impl<E: Executor> Runner<'_, E> {
 
     /// Clears the recorded error after a delay: an attempt that is still running has probably passed the point of the
     /// last failure.
-    async fn clear_error_later(&self, key: &ProcedureKey) -> Infallible {
+    async fn clear_error_later(&self, key: &ProcedureKey) -> ! {
         sleep(MAX_COUNTED_ATTEMPT_TIME).await;
         self.record(key, None).await;
         std::future::pending().await

@@ -14,7 +14,6 @@ use agent_core::ids::Epoch;
 use agent_core::time::WallTime;
 use agent_ports::trace::Traced;
 use agent_ports::wall_time::stamp as wall;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,7 +78,7 @@ fn is_first_epoch(state: &ClusterState) -> bool {
 
 /// Sets the roles' passwords if the first commit is slow. This server may have missed a rotation, and the standbys that
 /// must confirm the commit could then never log in.
-async fn set_passwords_if_slow(server: &ManagedServer) -> Infallible {
+async fn set_passwords_if_slow(server: &ManagedServer) -> ! {
     tokio::time::sleep(SET_PASSWORDS_AFTER).await;
     if let Err(error) = server.instance.roles().ensure_roles().await {
         tracing::debug!(%error, "could not set the passwords of the agents' roles");

@@ -100,7 +100,7 @@ pub(super) async fn start_locked(
     let pid = *server.instance.postmaster().borrow();
     let completes_restart = node.lock_state().restart.record_start(pid, node.clock.now());
     // With fallback upstreams, the server's configuration differs from `conf`, so `conf` is not recorded as applied.
-    applied.conf = Some(conf).filter(|_| start_conf.other_upstreams.is_empty());
+    applied.conf = start_conf.other_upstreams.is_empty().then_some(conf);
     if completes_restart {
         node.run_hooks(HookEvent::Restart).await;
     }

@@ -4,7 +4,7 @@
 //! holder sends renewals over UDP, and each voter replies. See "The lease" in `docs/safety.md`.
 
 use agent_core::ids::{Epoch, NodeId};
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
 use std::time::Duration;
 

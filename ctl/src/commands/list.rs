@@ -44,7 +44,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         match show(ctx).await {
             // Keep watching, because the cluster may be reachable at the next refresh.
             Err(failure @ (Failure::Unreachable { .. } | Failure::Refused { .. })) => {
-                failure.report();
+                let _ = failure.report();
             }
             other => other?,
         }

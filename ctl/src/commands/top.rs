@@ -137,7 +137,7 @@ async fn watch(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
                 if ctx.format == Format::Table {
                     clear_terminal()?;
                 }
-                failure.report();
+                let _ = failure.report();
             }
             Err(failure) => return Err(failure),
         }

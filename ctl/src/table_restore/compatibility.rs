@@ -5,7 +5,7 @@
 //! transaction, after the tables are created. It follows their columns through the system catalog to every nested type,
 //! and to the functions of generated columns, and compares each with its definition in the dump.
 
-use super::psql::{hex, objects};
+use super::psql::objects;
 use super::selection::Selection;
 use super::toc::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ pub fn check_definitions(selection: &Selection<'_>) -> String {
         let definition = if created.contains(&entry.id) {
             String::new()
         } else {
-            hex(&entry.raw_definition)
+            hex::encode(&entry.raw_definition)
         };
         definitions.push(format!("\"{definition}\""));
     }

@@ -142,7 +142,7 @@ impl Psql {
         self.numbers(&format!(
             "SELECT get_byte(bytes, n) FROM convert(decode('{}', 'hex'), 'UTF8', {}) AS bytes, \
              generate_series(0, length(bytes) - 1) AS n ORDER BY n;",
-            hex(name.as_bytes()),
+            hex::encode(name.as_bytes()),
             pg_quote::literal(encoding)
         ))
     }
@@ -258,10 +258,6 @@ fn parse_rows<T: DeserializeOwned>(lines: &[String]) -> Result<Vec<T>, Failure> 
     lines.iter().map(parse).collect()
 }
 
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// A `FROM` item `o` with one row for each entry: `id`, `kind`, `nsp`, `name`, and its position `n`, from 1.
 ///
 /// Names are written in hexadecimal, which is safe in any encoding.
@@ -271,7 +267,7 @@ pub(super) fn objects(toc: &Toc, entries: &[&Entry]) -> String {
     let hex_array = |field: fn(&Entry) -> &[u8]| {
         let values: Vec<String> = entries
             .iter()
-            .map(|entry| format!("\"{}\"", hex(field(entry))))
+            .map(|entry| format!("\"{}\"", hex::encode(field(entry))))
             .collect();
         format!("'{{{}}}'::text[]", values.join(","))
     };

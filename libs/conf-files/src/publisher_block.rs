@@ -107,7 +107,7 @@ pub fn may_be_overridden(data_dir: &Path) -> io::Result<bool> {
 /// magic number and a count. Each other pair is an OID and its file number.
 fn file_number(map: &[u8], oid: u32) -> Option<u32> {
     let (words, _) = map.as_chunks::<4>();
-    let mut mappings = words.chunks_exact(2).skip(1);
+    let mut mappings = words.as_chunks::<2>().0.iter().skip(1);
     let mapping = mappings.find(|pair| u32::from_ne_bytes(pair[0]) == oid)?;
     Some(u32::from_ne_bytes(mapping[1]))
 }

@@ -141,9 +141,9 @@ pub fn checksum(page: &[u8], number: u32) -> u16 {
         let mixed = sum ^ value;
         mixed.wrapping_mul(PRIME) ^ (mixed >> 17)
     };
-    for (row, words) in page.chunks_exact(4 * SUMS).enumerate() {
-        for (column, bytes) in words.chunks_exact(4).enumerate() {
-            let mut word = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
+    for (row, words) in page.as_chunks::<{ 4 * SUMS }>().0.iter().enumerate() {
+        for (column, bytes) in words.as_chunks::<4>().0.iter().enumerate() {
+            let mut word = u32::from_le_bytes(*bytes);
             if (row, column) == (0, 2) {
                 // The checksum's own two bytes.
                 word &= 0xFFFF_0000;

@@ -9,7 +9,6 @@ use crate::pem::{FileStamp, certificates, private_key, stamp};
 use crate::user_credential::UserCredential;
 use crate::{MalformedFile, Role, Secret, ServerCertificate, TrustError};
 use parking_lot::RwLock;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::version::TLS13;
@@ -172,10 +171,12 @@ impl Credentials {
     /// An agent presents the same certificate as a client and as a server.
     pub(crate) fn verify_chain(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), TrustError> {
         let (leaf, intermediates) = chain.split_first().ok_or(TrustError::Untrusted)?;
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(self.loaded().roots, Arc::new(default_provider()))
-                .build()
-                .map_err(|_| TrustError::Untrusted)?;
+        let verifier = WebPkiClientVerifier::builder_with_provider(
+            self.loaded().roots,
+            Arc::new(tls_provider::provider()),
+        )
+        .build()
+        .map_err(|_| TrustError::Untrusted)?;
         match verifier.verify_client_cert(leaf, intermediates, now) {
             Ok(_) => Ok(()),
             Err(rustls::Error::InvalidCertificate(
@@ -386,7 +387,7 @@ fn client_config(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<Arc<ClientConfig>, TrustError> {
-    let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    let mut config = ClientConfig::builder_with_provider(Arc::new(tls_provider::provider()))
         .with_protocol_versions(&[&TLS13])?
         .with_root_certificates(Arc::clone(roots))
         .with_client_auth_cert(chain, key)?;
@@ -399,7 +400,7 @@ fn server_config(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<Arc<ServerConfig>, TrustError> {
-    let provider = Arc::new(default_provider());
+    let provider = Arc::new(tls_provider::provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(&provider))
         .build()
         .map_err(|error| TrustError::Certificate(error.to_string()))?;

@@ -92,7 +92,7 @@ mod tests {
             let mut roots = rustls::RootCertStore::empty();
             let ca = ClusterCa::for_servers(secret).unwrap();
             roots.add(ca.certificate().der().clone()).unwrap();
-            let provider = rustls::crypto::ring::default_provider();
+            let provider = tls_provider::provider();
             let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.into())
                 .build()
                 .unwrap();

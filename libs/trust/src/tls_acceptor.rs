@@ -4,7 +4,6 @@ use crate::TrustError;
 use crate::pem::{FileStamp, certificates, private_key, stamp};
 use parking_lot::RwLock;
 use rustls::ServerConfig;
-use rustls::crypto::ring::default_provider;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -99,7 +98,7 @@ impl CertificateFiles {
     fn load(&self) -> Result<Loaded, TrustError> {
         // Take the stamps before reading, so that a concurrent change causes another reload.
         let stamps = self.stamps();
-        let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        let config = ServerConfig::builder_with_provider(Arc::new(tls_provider::provider()))
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_single_cert(certificates(&self.certificate)?, private_key(&self.key)?)?;

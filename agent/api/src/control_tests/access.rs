@@ -9,7 +9,6 @@ use agent_ports::connections::ClientIdentity;
 use proto::control as wire;
 use proto::control::control_client::ControlClient;
 use proto::control::control_server::ControlServer;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tempfile::TempDir;
@@ -197,10 +196,10 @@ struct Hung;
 
 impl Service<http::Request<Body>> for Hung {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = std::future::Pending<Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = std::future::Pending<Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -15,7 +15,6 @@ use agent_ports::{BackupStarted, BackupStopped, SourceFacts};
 use repository::{
     BackupMetadata, BackupWal, CopyOptions, IncarnationKey, Progress, ProgressMeter, Repository, WalRange,
 };
-use std::convert::Infallible;
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
@@ -202,7 +201,7 @@ impl BackupJob {
         Some("this node differs from the primary, so the backup may restore wrong rows".to_owned())
     }
 
-    async fn keep_reporting(&self, meter: &ProgressMeter, begun: Instant) -> Infallible {
+    async fn keep_reporting(&self, meter: &ProgressMeter, begun: Instant) -> ! {
         loop {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
             self.report_copy(meter.read(), begun);

@@ -130,10 +130,10 @@ mod tests {
     }
 
     /// Returns an inventory with these ranges of segment numbers on timeline 1.
-    fn inventory_with(segments: &[RangeInclusive<u64>]) -> Inventory {
+    fn inventory_with(segments: impl Iterator<Item = u64>) -> Inventory {
         Inventory {
             segment_bytes: MIB,
-            segments: BTreeMap::from([(TimelineId(1), segments.iter().cloned().flatten().collect())]),
+            segments: BTreeMap::from([(TimelineId(1), segments.collect())]),
             ..Inventory::default()
         }
     }
@@ -149,7 +149,7 @@ mod tests {
                     .expect("a restore plan should exist");
                 (plan.backup, expected)
             };
-        let no_gap = inventory_with(&[2..=12]);
+        let no_gap = inventory_with(2..=12);
         let at = |name: &str, segment: u64| (name.to_owned(), Lsn(segment * MIB));
         assert_eq!(chosen(&entries, &no_gap, lowest), at("first", 3));
         assert_eq!(
@@ -163,7 +163,7 @@ mod tests {
             at("newest", 12),
             "the newest backup must be used if it is the only one"
         );
-        let with_gap = inventory_with(&[2..=4, 6..=12]);
+        let with_gap = inventory_with((2..=4).chain(6..=12));
         let first = &entries[..2];
         assert_eq!(
             chosen(first, &with_gap, highest),
@@ -172,7 +172,7 @@ mod tests {
         );
         let end = ("newest".to_owned(), entries[2].stop);
         assert_eq!(
-            chosen(only_newest, &inventory_with(&[9..=9]), lowest),
+            chosen(only_newest, &inventory_with(9..=9), lowest),
             end,
             "without later WAL, the target must be the end of the backup"
         );

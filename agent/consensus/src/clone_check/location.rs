@@ -116,7 +116,7 @@ fn machine_digest() -> String {
     for contents in files.iter().filter_map(|file| fs::read(file).ok()) {
         digest.update(contents);
     }
-    format!("{:x}", digest.finalize())
+    hex::encode(digest.finalize())
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ const AT: WallTime = WallTime(0);
 
 fn apply_upgrade(state: &mut ClusterState, upgrade_command: UpgradeCommand) -> Result<(), Rejected> {
     let command = Command::Upgrade {
-        request: Some(request("u")).filter(|_| matches!(upgrade_command, UpgradeCommand::Begin { .. })),
+        request: matches!(upgrade_command, UpgradeCommand::Begin { .. }).then(|| request("u")),
         action: Box::new(upgrade_command),
         at: AT,
     };

@@ -17,7 +17,7 @@ pub struct TableId {
 /// Returns a short digest that distinguishes the tables of several agents on one host.
 pub(super) fn state_dir_digest(state_dir: &Path) -> String {
     let digest = Sha256::digest(state_dir.as_os_str().as_encoded_bytes());
-    digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&digest[..4])
 }
 
 impl TableId {

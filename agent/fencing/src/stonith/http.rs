@@ -118,8 +118,7 @@ async fn exchange(call: &HttpCall, method: &str, url: &str) -> anyhow::Result<(u
 
 /// Reads the CA certificates from disk, so a replaced file takes effect with the next request.
 fn client(https: bool, ca_file: Option<&Path>) -> anyhow::Result<Client> {
-    // This fails only if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    tls_provider::install_as_default();
     // Only the configured device may receive the credentials or report that a machine is off.
     let builder = Client::builder()
         .no_proxy()

@@ -359,7 +359,7 @@ async fn https_device(host: &str, is_ca: rcgen::IsCa) -> (String, String) {
     let key = rcgen::KeyPair::generate().unwrap();
     let certificate = params.self_signed(&key).unwrap();
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der());
-    let config = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+    let config = rustls::ServerConfig::builder_with_provider(tls_provider::provider().into())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()

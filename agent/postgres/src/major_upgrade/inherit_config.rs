@@ -55,10 +55,7 @@ fn old_configuration(data_dir: &Path) -> Result<Files, PgError> {
 }
 
 fn digest(content: &[u8]) -> String {
-    Sha256::digest(content)
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    hex::encode(Sha256::digest(content))
 }
 
 impl ConfigFiles<'_> {

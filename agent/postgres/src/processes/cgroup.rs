@@ -35,7 +35,7 @@ impl Cgroup {
             .chain_update(metadata.dev().to_le_bytes())
             .chain_update(metadata.ino().to_le_bytes())
             .finalize();
-        let digest: String = digest.iter().take(6).map(|byte| format!("{byte:02x}")).collect();
+        let digest = hex::encode(&digest[..6]);
         let sanitize = |text: &str| text.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
         let name = format!("{}-{}-{digest}", sanitize(cluster), sanitize(node));
         let dir = delegated_root()?.join("pgctl").join(name);

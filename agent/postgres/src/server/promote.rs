@@ -15,7 +15,6 @@ use crate::{PgError, Promotion};
 use agent_core::timeline_mark::TimelineMark;
 use nix::sys::signal::Signal;
 use pg_formats::{Position, TimelineId};
-use std::convert::Infallible;
 use std::time::Duration;
 
 /// The file that asks the postmaster for a promotion.
@@ -88,9 +87,9 @@ impl Promotion<'_> {
 
     /// Wakes the WAL summarizer periodically. The end of recovery waits for the summarizer but does not wake it, and an
     /// idle one sleeps for up to 30 s. It runs only if the operator has enabled `summarize_wal`.
-    async fn keep_summarizer_awake(self) -> Infallible {
+    async fn keep_summarizer_awake(self) -> ! {
         if self.instance.major() < SUMMARIZER_VERSION {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         loop {
             tokio::time::sleep(SUMMARIZER_WAKE_INTERVAL).await;

@@ -69,7 +69,7 @@ impl Poolers {
             .iter()
             .map(|(console, databases)| pause_all(console, databases));
         self.skip_unreachable(&mut local, join_all(pausing).await)?;
-        local.since = Some(begun).filter(|_| !databases_by_pooler.is_empty());
+        local.since = (!databases_by_pooler.is_empty()).then_some(begun);
         Ok(Hold { _local: local })
     }
 

@@ -1,7 +1,7 @@
 //! Generates random, syntactically valid changes to the test schema, for the tests of rollouts (schema changes that
 //! pgctl executes in steps). A test runs each script twice, without and with agent crashes, and compares the results.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::fmt::Write;
 

@@ -20,7 +20,7 @@ use agent_ports::SchemaServer;
 use crashing_agent::{CrashKind, CrashPlan};
 use fixture::{RolloutHarness, RunOutcome};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// A schema change with a step of every `StepClass`.
 const CHANGE: &str = "

@@ -50,10 +50,9 @@ impl File {
 /// change.
 #[must_use]
 pub fn checksum(text: &str) -> String {
-    format!(
-        "{:x}",
-        Sha256::digest(text.trim().replace("\r\n", "\n").replace('\r', "\n"))
-    )
+    hex::encode(Sha256::digest(
+        text.trim().replace("\r\n", "\n").replace('\r', "\n"),
+    ))
 }
 
 /// A file with the version that its tool gives it. Without a tool, the version is the file's name.

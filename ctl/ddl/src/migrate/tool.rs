@@ -111,8 +111,8 @@ impl Tool {
     /// Returns the checksum of a file as it appears in the version table, if that has one.
     pub(super) fn checksum(self, bytes: &[u8]) -> Option<String> {
         match self {
-            Tool::Sqlx => Some(format!("\\x{:x}", Sha384::digest(bytes))),
-            Tool::Prisma | Tool::Drizzle => Some(format!("{:x}", Sha256::digest(bytes))),
+            Tool::Sqlx => Some(format!("\\x{}", hex::encode(Sha384::digest(bytes)))),
+            Tool::Prisma | Tool::Drizzle => Some(hex::encode(Sha256::digest(bytes))),
             Tool::Flyway => {
                 // Flyway ignores a byte order mark and all line breaks.
                 let mut content = bytes

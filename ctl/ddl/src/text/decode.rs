@@ -78,13 +78,10 @@ fn utf8(bytes: &[u8]) -> Result<String, Unreadable> {
 }
 
 fn utf16(bytes: &[u8], unit: impl Fn([u8; 2]) -> u16) -> Result<String, Unreadable> {
-    if !bytes.len().is_multiple_of(2) {
+    let (pairs, []) = bytes.as_chunks::<2>() else {
         return Err(Unreadable::NotUtf16);
-    }
-    let units: Vec<u16> = bytes
-        .chunks_exact(2)
-        .map(|pair| unit([pair[0], pair[1]]))
-        .collect();
+    };
+    let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
     String::from_utf16(&units).map_err(|_| Unreadable::NotUtf16)
 }
 

@@ -12,7 +12,6 @@ use crate::session::{Client, Intent, Session};
 use agent_core::view::MemberState;
 use proto::control::{CheckReachabilityRequest, Cluster, Member};
 use proto::reachability;
-use std::convert::Infallible;
 use std::io;
 use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
@@ -109,7 +108,7 @@ fn unusable(address: &str, error: io::Error) -> Failure {
 }
 
 /// Replies to UDP probes in place of the agent.
-async fn answer_probes(socket: &UdpSocket) -> Infallible {
+async fn answer_probes(socket: &UdpSocket) -> ! {
     let mut buffer = [0; 64];
     loop {
         if let Ok((length, from)) = socket.recv_from(&mut buffer).await

@@ -3,7 +3,6 @@
 use crate::tls::verifier::Verifier;
 use crate::tls::{TlsError, Verification, channel_binding, x509};
 use rustls::client::{ResolvesClientCert, Resumption};
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::sign::CertifiedKey;
@@ -78,7 +77,7 @@ impl Tls {
                 "root certificate file contains no CA certificate".to_owned(),
             ));
         }
-        let provider = Arc::new(default_provider());
+        let provider = Arc::new(tls_provider::provider());
         let verifier = Verifier {
             verification: params.verification,
             common_name: params.common_name,
@@ -159,7 +158,7 @@ pub(crate) struct Handshake {
 fn certified_key((chain, key): ClientIdentity) -> Result<Arc<CertifiedKey>, TlsError> {
     // rustls parses the certificate to compare it with the key. The server gets the original.
     let converted = chain.iter().map(|certificate| x509::as_version_3(certificate));
-    let checked = CertifiedKey::from_der(converted.collect(), key, &default_provider())?;
+    let checked = CertifiedKey::from_der(converted.collect(), key, &tls_provider::provider())?;
     Ok(Arc::new(CertifiedKey::new(chain, checked.key)))
 }
 

@@ -2,7 +2,7 @@
 
 use crate::tls::connector::{ClientIdentity, TlsParams};
 use crate::tls::{Tls, Verification};
-use pkcs8::{EncryptedPrivateKeyInfo, SecretDocument};
+use pkcs8::{EncryptedPrivateKeyInfoRef, SecretDocument};
 use rustls::SupportedProtocolVersion;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
@@ -240,7 +240,7 @@ fn private_key(content: &[u8], password: Option<&str>) -> Result<PrivateKeyDer<'
     let password = password.ok_or(KeyError::PasswordRequired)?;
     let pem = format!("{BEGIN}{body}{END}\n");
     let (_, document) = SecretDocument::from_pem(&pem).map_err(|_| KeyError::InvalidPem)?;
-    let encrypted = EncryptedPrivateKeyInfo::try_from(document.as_bytes())
+    let encrypted = EncryptedPrivateKeyInfoRef::try_from(document.as_bytes())
         .map_err(|_| KeyError::UnsupportedEncryption)?;
     let key = encrypted.decrypt(password).map_err(|_| KeyError::Decryption)?;
     Ok(PrivateKeyDer::Pkcs8(key.as_bytes().to_vec().into()))

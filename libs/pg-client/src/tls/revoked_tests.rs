@@ -6,7 +6,6 @@ use rcgen::{
     KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
 };
 use rustls::ServerConfig;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::PrivateKeyDer;
 use std::path::Path;
 use std::sync::Arc;
@@ -37,7 +36,7 @@ impl TestCa {
         let key = KeyPair::generate().expect("a private key should be available");
         let signed = params.signed_by(&key, &self.0).expect("signing should succeed");
         let key = PrivateKeyDer::try_from(key.serialize_der()).expect("a key");
-        let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        let config = ServerConfig::builder_with_provider(Arc::new(tls_provider::provider()))
             .with_safe_default_protocol_versions()
             .expect("the default TLS versions should be supported")
             .with_no_client_auth()

@@ -119,11 +119,7 @@ pub(super) fn serialize_manifest(manifest: &Manifest) -> serde_json::Result<Stri
     }
     list(&mut text, "Files", &manifest.files)?;
     list(&mut text, "WAL-Ranges", &manifest.ranges)?;
-    let hash: String = digest(&SHA256, text.as_bytes())
-        .as_ref()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let hash = hex::encode(digest(&SHA256, text.as_bytes()));
     text.push_str(&format!("\"Manifest-Checksum\": \"{hash}\"}}\n"));
     Ok(text)
 }

@@ -46,7 +46,7 @@ impl Secret {
     /// Returns an identifier for this key that reveals nothing about it.
     #[must_use]
     pub fn id(&self) -> String {
-        hex(&blake3::derive_key("pgctl repository: name of a key, 1", &self.0)[..8])
+        hex::encode(&blake3::derive_key("pgctl repository: name of a key, 1", &self.0)[..8])
     }
 
     /// Encrypts the key `other` with this key, using `name` as associated data.
@@ -60,7 +60,7 @@ impl Secret {
             &mut text,
         )
         .ok()?;
-        Some(hex(&[&nonce[..], &text].concat()))
+        Some(hex::encode([&nonce[..], &text].concat()))
     }
 
     /// Reverses `wrap`. Returns `None` if the key or the name is wrong, or the input is damaged.
@@ -89,7 +89,7 @@ impl Secret {
 
 /// Generates a random salt, in hexadecimal.
 pub(crate) fn salt() -> Option<String> {
-    random::<SALT_BYTES>().map(|salt| hex(&salt))
+    random::<SALT_BYTES>().map(hex::encode)
 }
 
 /// Returns the encrypted length of `bytes` of plaintext. Empty input becomes one empty chunk.
@@ -189,11 +189,7 @@ fn random<const N: usize>() -> Option<[u8; N]> {
 
 /// Returns 8 random bytes in hexadecimal, for names that must not collide.
 pub(crate) fn random_name() -> Option<String> {
-    random::<8>().map(|bytes| hex(&bytes))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    random::<8>().map(hex::encode)
 }
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {

@@ -128,8 +128,7 @@ fn with_prefix<S: ObjectStore>(store: S, prefix: &str) -> Arc<dyn ObjectStore> {
 
 #[cfg(feature = "cloud")]
 fn client_options(variable_prefix: &str, endpoint: Option<&str>, purpose: Purpose) -> ClientOptions {
-    // The HTTP client does not choose a TLS provider. The call fails only if one is already installed, which is fine.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    tls_provider::install_as_default();
     let mut options = ClientOptions::new()
         .with_connect_timeout(Duration::from_secs(3))
         .with_allow_http(endpoint.is_some_and(|url| url.starts_with("http://")));

@@ -112,7 +112,7 @@ impl FaultyStore {
         let decrement = |calls_left: u64| Some(calls_left.saturating_sub(1));
         let calls_left = self
             .calls_left
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, decrement)
             .unwrap_or(0);
         // At 1, this call is the one that crashes. At 0, the client has already crashed.
         match calls_left {

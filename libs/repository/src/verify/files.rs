@@ -85,11 +85,7 @@ impl ManifestChecker {
                 ));
             } else if listed.algorithm.as_deref() == Some("CRC32C") {
                 // PostgreSQL prints the checksum's bytes in memory order.
-                let actual: String = sum
-                    .to_le_bytes()
-                    .iter()
-                    .map(|byte| format!("{byte:02x}"))
-                    .collect();
+                let actual = hex::encode(sum.to_le_bytes());
                 if listed.sum.as_deref() != Some(actual.as_str()) {
                     differences.push(format!("\"{path}\" does not match its checksum in the manifest"));
                 }
@@ -134,7 +130,7 @@ mod tests {
     #[test]
     fn reports_differences_from_manifest() {
         let actual = crc32c::crc32c(b"15\n").to_le_bytes();
-        let actual: String = actual.iter().map(|byte| format!("{byte:02x}")).collect();
+        let actual = hex::encode(actual);
         assert_eq!(
             differences_from(&manifest_with("PG_VERSION", 3, &actual)),
             Vec::<String>::new()

@@ -97,9 +97,9 @@ impl PageChecker {
         }
         if let Some(base) = first_page(path) {
             self.next_block = base.wrapping_add(first);
-            blocks
-                .chunks_exact(PAGE_SIZE)
-                .for_each(|page| self.check_page(path, page));
+            for page in blocks.as_chunks::<PAGE_SIZE>().0 {
+                self.check_page(path, page);
+            }
         }
     }
 

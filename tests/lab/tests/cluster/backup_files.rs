@@ -9,7 +9,6 @@ use anyhow::{Context, Result, ensure};
 use lab::{Cluster, DEADLINE, Lab, Node, binaries, sql, wait_until};
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -61,7 +60,7 @@ version_tests!(
     postgresql_19: 19
 );
 
-async fn keep_writing(primary: SocketAddr) -> Result<Infallible> {
+async fn keep_writing(primary: SocketAddr) -> Result<!> {
     loop {
         for statement in LOAD {
             sql::query(primary, statement).await?;

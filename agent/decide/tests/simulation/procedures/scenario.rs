@@ -271,7 +271,7 @@ impl World {
                 if let Some(record) = after.procedures.unfinished().next() {
                     self.control(record.id, control);
                     self.scenario().resume =
-                        Some((record.id, self.now + PAUSE)).filter(|_| control == ProcedureControl::Pause);
+                        (control == ProcedureControl::Pause).then_some((record.id, self.now + PAUSE));
                 }
             }
             // No injection is due, or it has preceded the commit.

@@ -131,9 +131,9 @@ impl Transfer {
         // so the number of the file's first page is added.
         let first_block_of_file = first_page(path)?;
         let blocks = u32::try_from(offset / PAGE_SIZE as u64).ok()?..;
-        let mut pages = blocks.zip(content.chunks_exact(PAGE_SIZE));
+        let mut pages = blocks.zip(content.as_chunks::<PAGE_SIZE>().0);
         let damaged = pages.find(|(block, page)| {
-            !PageCheck::Checksum.passes(page, first_block_of_file.wrapping_add(*block))
+            !PageCheck::Checksum.passes(*page, first_block_of_file.wrapping_add(*block))
         });
         damaged.map(|(block, _)| block)
     }

@@ -12,7 +12,6 @@ use crate::PgError;
 use crate::data_directory::{control_file, durable_file};
 use crate::wal::wal_files::{parse_segment_name, segment_name};
 use pg_formats::{Lsn, TimelineId};
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
@@ -27,7 +26,7 @@ impl Transfer {
         start: &Checkpoint,
         next_segment: &mut Lsn,
         retention: &mut WalRetention,
-    ) -> Result<Infallible, PgError> {
+    ) -> Result<!, PgError> {
         loop {
             let position = self.source.position().await?;
             while next_segment.0 + start.segment_size <= position.lsn.0 {
