@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 
 /// Returns the path of one of this project's binaries, such as `pgctl-agent`. Searches `PGCTL_BIN_DIR` if it is set,
-/// and otherwise the running program's target directory.
+/// and otherwise the running program's directory and those above it.
 ///
 /// # Errors
 ///
@@ -15,12 +15,13 @@ pub fn pgctl_binary(name: &str) -> Result<PathBuf> {
         Some(dir) => PathBuf::from(dir),
         None => {
             let current_exe = std::env::current_exe().context("could not locate the current executable")?;
-            let dir = current_exe.parent().unwrap_or(Path::new("/"));
-            if dir.ends_with("deps") {
-                dir.parent().unwrap_or(dir).to_owned()
-            } else {
-                dir.to_owned()
-            }
+            // Cargo puts a test somewhere below the directory of the programs. How deep is not specified.
+            let mut directories = current_exe.ancestors().skip(1);
+            let nearest = directories.find(|dir| dir.join(name).is_file());
+            nearest
+                .or(current_exe.parent())
+                .unwrap_or(Path::new("/"))
+                .to_owned()
         }
     };
     let path = dir.join(name);
