@@ -8,7 +8,7 @@
 //! `ReleaseRound` collects these pledges. The *grant* (`EpochChange`) is the log entry that then names the next
 //! primary. In a catch-up, the *target* is the node to be promoted, and the *source* is a node that has more WAL.
 
-use super::{CoordinatorView, ReleaseRound, candidate, slot_keeper};
+use super::{CoordinatorView, ReleaseRound, candidate, failover, slot_keeper};
 use agent_core::catalog::check;
 use agent_core::cluster::{CatchUp, Cause, ClusterState, EpochChange};
 use agent_core::ids::{NodeId, RequestId};
@@ -226,7 +226,11 @@ fn best_request(
 fn is_good_enough(view: &CoordinatorView<'_>, change: &EpochChange) -> bool {
     match change.cause {
         Cause::ManualFailover | Cause::Switchover => change.may_lose_bytes.is_none(),
-        _ => view.assess(change.to).is_healthy() && slot_keeper::awaited_standby(view, change).is_none(),
+        _ => {
+            view.assess(change.to).is_healthy()
+                && !failover::could_not_serve(view, change.to)
+                && slot_keeper::awaited_standby(view, change).is_none()
+        }
     }
 }
 

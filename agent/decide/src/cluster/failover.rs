@@ -17,7 +17,7 @@ mod pledge_requests;
 mod replacement;
 mod serving;
 
-pub(super) use awaited::missing_replacement;
+pub(super) use awaited::{could_not_serve, missing_replacement};
 pub(super) use replacement::replace_primary;
 pub(super) use serving::{end_abandoned_change, regrant_to_holder, repair_orphaned_pledge};
 

@@ -224,3 +224,38 @@ fn a_failover_waits_for_the_operator_only_if_the_source_has_a_forgotten_password
         );
     }
 }
+
+/// The primary reaches only one witness, so it gets no lease and is no source for a catch-up. The eligible standby
+/// needs WAL from the other one, which accepts only a former password. Meanwhile, the primary restarts and pledges.
+#[test]
+fn a_primary_without_a_majority_does_not_keep_displacing_a_standby_that_must_catch_up() {
+    for (leader, missed) in (0..5).flat_map(|leader| (0..4).map(move |missed| (leader, missed))) {
+        let case = format!("leader {leader}, {missed} rotations");
+        let verbose = std::env::var("PGCTL_SIM_CASE").is_ok_and(|it| it == case);
+        let mut world = healthy_cluster((3, 2), SyncMode::Strict, leader, 1, verbose);
+        (world.plan.tasks, world.convergence_deadline) = (true, u64::MAX);
+        let primary = world.lease_holder();
+        let (source, target) = ((primary + 1) % 3, (primary + 2) % 3);
+        world.set_tag(source, "nofailover", "true");
+        for standby in [target, source] {
+            world.nodes[standby].starved_until = u64::MAX;
+            advance(&mut world, 500 * MS);
+        }
+        for _ in 0..missed {
+            let command = world.rotation_command();
+            world.submit_as_operator(command);
+            advance(&mut world, 1_000 * MS);
+        }
+        for other in [source, target, 3] {
+            world.inject_standing(StandingFault::Cut(primary, other));
+        }
+        world.nodes.iter_mut().for_each(|node| node.starved_until = 0);
+        world.after(0, Event::CheckConvergence);
+        world.run_events();
+        assert_eq!(
+            (world.lease_holder(), world.checks.violation),
+            (target, None),
+            "{case}"
+        );
+    }
+}

@@ -1,6 +1,8 @@
 //! Tests failovers that depend on WAL or knowledge on another node: catching up before the grant, a primary that has
 //! lost its state directory, and the log of a blocked failover. The primary n1 has failed in epoch 1, on timeline 2.
 
+mod failed_primary;
+
 use crate::fixtures::{
     N1, N2, N3, NOW, at, conflict_id, coordinator_view, down, healthy_holder, node_view, pledged_at, primary,
     report, request, round, rule, serving, standby,
@@ -210,24 +212,6 @@ fn manual_failover_waits_for_a_restarting_primary_before_it_loses_commits() {
     assert_eq!(next(&mut view), Next::Wait);
     pass(&mut view, 5);
     assert_eq!(next(&mut view), Next::Grant(N2));
-}
-
-#[test]
-fn failed_primary_is_the_last_choice() {
-    for mode in [SyncMode::Quorum, SyncMode::Async] {
-        let state = cluster(mode, 0, &[]);
-        assert_eq!(
-            next(&mut pledged(&state, &[(N1, 400), (N2, 300)])),
-            Next::Stream(N2, N1)
-        );
-        let mut view = pledged(&state, &[(N1, 400), (N2, 400)]);
-        assert_eq!(next(&mut view), Next::Grant(N2));
-        // n3 has pledged without a position, and the healthy standby n2 not yet.
-        view.memory.round = Some(round(2, &[(N1, pledge(N1, 400)), (N3, Release::at(None))]));
-        assert_eq!(next(&mut view), Next::Wait);
-        pass(&mut view, 5);
-        assert_eq!(next(&mut view), Next::Grant(N1));
-    }
 }
 
 #[test]

@@ -74,13 +74,10 @@ pub(in crate::cluster) fn missing_replacement(
     chosen: NodeId,
 ) -> Option<NodeId> {
     let (state, memory) = (&view.state, &view.memory);
-    // `promotion` is set once the primary accepts writes.
-    let never_served = state.promotion.is_none() && is_crashed_primary(view, chosen);
-    let could_not_serve = state.holder == Some(chosen) && (memory.lease_was_withheld || never_served);
     let waited = view
         .now
         .since(memory.orphaned_pledge_since.unwrap_or(round.started));
-    if !could_not_serve || state.manual_failover.is_some() || waited >= WAIT_FOR_REPLACEMENT {
+    if !could_not_serve(view, chosen) || state.manual_failover.is_some() || waited >= WAIT_FOR_REPLACEMENT {
         return None;
     }
     let is_stranded = |node: NodeId| {
@@ -94,6 +91,14 @@ pub(in crate::cluster) fn missing_replacement(
         .map(|it| it.node)
         .filter(|node| !round.released.contains_key(node));
     missing.find(|node| is_stranded(*node) || may_be_stranded(*node))
+}
+
+/// Returns whether `node` is the old primary, and was deposed by the voters or failed before it accepted writes. Its
+/// reports need not show the cause, so it may look healthy and still fail again.
+pub(in crate::cluster) fn could_not_serve(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    // `promotion` is set once the primary accepts writes.
+    let never_served = view.state.promotion.is_none() && is_crashed_primary(view, node);
+    view.state.holder == Some(node) && (view.memory.lease_was_withheld || never_served)
 }
 
 /// A switchover allows for the crash recovery of a primary that has failed meanwhile.
