@@ -469,6 +469,16 @@ impl ClusterView {
 }
 
 impl PgObservation {
+    /// Returns whether the server is a primary whose control file still has an earlier timeline.
+    #[must_use]
+    pub fn lacks_checkpoint_of_promotion(&self) -> bool {
+        let Server::Primary(primary) = &self.server else {
+            return false;
+        };
+        self.control
+            .is_some_and(|control| control.timeline < primary.position.timeline)
+    }
+
     /// Returns an observation in which only the server's state and version are known.
     #[must_use]
     pub fn new(server: Server, version_num: u32) -> PgObservation {

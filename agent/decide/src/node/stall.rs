@@ -32,6 +32,8 @@ struct Step {
 pub struct StallDetector {
     /// The current step, and the time of its last progress.
     step: Option<(Step, MonoTime)>,
+    /// The last progress apart from routine work of the checkpointer, such as a switch for `archive_timeout`.
+    progress_toward_standbys: Option<MonoTime>,
     /// Whether recovery has stalled for lack of WAL, and the server has not accepted connections since.
     lacks_wal: bool,
     down_since: Option<MonoTime>,
@@ -65,6 +67,17 @@ impl StallDetector {
             Some((before, since)) if before == step => since.max(MonoTime(now.0.saturating_sub(idle_ms))),
             _ => now,
         };
+        let without_control = |step: Step| Step {
+            control: None,
+            ..step
+        };
+        let is_same_server = self
+            .step
+            .is_some_and(|(before, _)| without_control(before) == without_control(step));
+        // A rewind needs the first checkpoint after a promotion.
+        if !is_same_server || pg.lacks_checkpoint_of_promotion() {
+            self.progress_toward_standbys = Some(since);
+        }
         self.step = Some((step, since));
         self.down_since = (pg.server == Server::Down).then(|| self.down_since.unwrap_or(now));
         let startup_has_ended = phase == Some(ServerPhase::Replaying)
@@ -78,6 +91,12 @@ impl StallDetector {
     /// Returns the time since the last progress.
     pub(super) fn stalled_for(&self, now: MonoTime) -> Duration {
         self.step.map_or(Duration::ZERO, |(_, since)| now.since(since))
+    }
+
+    /// Returns the time since the primary last did something that brings a standby closer to streaming from it.
+    pub(super) fn has_awaited_standbys_for(&self, now: MonoTime) -> Duration {
+        self.progress_toward_standbys
+            .map_or(Duration::ZERO, |since| now.since(since))
     }
 
     /// Returns whether the startup process is waiting for WAL, and has made no progress for [`WAL_WAIT_TIMEOUT`].

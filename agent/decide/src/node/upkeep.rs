@@ -44,19 +44,12 @@ impl NodeView<'_> {
 
     /// Returns whether this primary's control file has the old timeline, and its first commit has had time to complete.
     fn promotion_checkpoint_is_due(&self) -> bool {
-        let Server::Primary(primary) = &self.pg.server else {
-            return false;
-        };
-        let lacks_checkpoint = self
-            .pg
-            .control
-            .is_some_and(|control| control.timeline < primary.position.timeline);
         let has_committed = self.memory.client_gate_epoch == Some(self.state.epoch);
         let has_waited = self
             .memory
             .primary_since
             .is_some_and(|since| self.now.since(since) >= CHECKPOINT_DELAY);
-        lacks_checkpoint && self.has_lease() && (has_committed || has_waited)
+        self.pg.lacks_checkpoint_of_promotion() && self.has_lease() && (has_committed || has_waited)
     }
 
     /// Returns whether a standby on this node is meant to serve queries, and not to be promoted.

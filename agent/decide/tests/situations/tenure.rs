@@ -213,11 +213,59 @@ fn primary_without_a_first_commit_yields_only_to_a_successor() {
 
 #[test]
 fn clients_of_a_strict_primary_count_only_if_they_can_commit() {
-    let mut state = serving(SyncMode::Strict);
-    (state.promotion, state.timeline) = (None, TimelineId(2));
+    let state = strict_without_first_commit();
     for (standbys, is_released) in [(&[][..], true), (&[(N2, 300)], false)] {
         let mut view = stalled(N1, &state, primary(at(2, 300), 100, 1, standbys), 30);
         view.pg.probes.client_served_ms_ago = Some(100);
+        assert_eq!(released(&view).is_some(), is_released);
+    }
+}
+
+/// Returns a `strict` cluster whose primary n1 has not made its first commit.
+fn strict_without_first_commit() -> ClusterState {
+    let mut state = serving(SyncMode::Strict);
+    (state.promotion, state.timeline) = (None, TimelineId(2));
+    state
+}
+
+#[test]
+fn a_replay_backlog_excuses_the_first_commit_only_if_it_will_shrink() {
+    for (delay, members, is_released) in [
+        ("0", &[N2, N3][..], false),
+        ("1h", &[N2, N3], true),
+        ("0", &[N2], true),
+    ] {
+        let mut state = strict_without_first_commit();
+        state.level = agent_core::cluster::FEATURE_LEVEL;
+        state.sync = vec![rule(1, N1, 1, members)];
+        state
+            .tags
+            .entry(N3)
+            .or_default()
+            .insert("delay".to_owned(), delay.to_owned());
+        let mut view = stalled(N1, &state, primary(at(2, 1 << 30), 100, 1, &[]), 30);
+        let mut behind = standby(at(2, 1 << 30), false);
+        if let Server::Standby(standby) = &mut behind.server {
+            standby.replay = pg_formats::Lsn(300);
+        }
+        view.peers = vec![
+            report(N2, standby(at(2, 1 << 30), false)).into(),
+            report(N3, behind).into(),
+        ];
+        assert_eq!(released(&view).is_some(), is_released, "{delay} {members:?}");
+    }
+}
+
+#[test]
+fn a_strict_primary_without_standbys_gains_time_only_by_the_checkpoint_that_a_rewind_needs() {
+    let state = strict_without_first_commit();
+    for (checkpointed_timeline, is_released) in [(2, true), (1, false)] {
+        let mut pg = primary(at(2, 300), 100, 1, &[]);
+        pg.control.as_mut().expect("has data").timeline = TimelineId(checkpointed_timeline);
+        let mut view = stalled(N1, &state, pg, 30);
+        view.memory
+            .stall
+            .track(&view.pg, &view.lease, Duration::ZERO, NOW);
         assert_eq!(released(&view).is_some(), is_released);
     }
 }

@@ -25,7 +25,11 @@ const CATCH_UP_BYTES: u64 = 16 << 20;
 /// Keeps the lease of a promoted server until its first commit has stalled, and another node could do better.
 pub(super) fn await_first_commit(view: &NodeView<'_>, primary: &PrimaryView) -> Tenure {
     let limit = first_commit_limit(view, primary);
-    let is_stalled = view.memory.stall.stalled_for(view.now) >= limit;
+    let waited = match blocks_commits(view, primary) {
+        true => view.memory.stall.has_awaited_standbys_for(view.now),
+        false => view.memory.stall.stalled_for(view.now),
+    };
+    let is_stalled = waited >= limit;
     let enough_since = view.memory.enough_standbys_since;
     let has_just_returned = enough_since.is_some_and(|since| view.now.since(since) < RETURN_TIMEOUT);
     if !is_stalled || has_just_returned || view.peers.iter().any(|peer| is_catching_up(view, primary, peer)) {
@@ -90,9 +94,15 @@ fn is_catching_up(view: &NodeView<'_>, primary: &PrimaryView, peer: &NodeReport)
         return false;
     };
     let is_streaming = standby.receiver.as_ref().is_some_and(|it| it.streaming);
-    let backlog = match is_streaming {
-        true => primary.position.lsn.bytes_since(standby.position.lsn),
-        false => standby.position.lsn.bytes_since(standby.replay),
-    };
-    backlog > CATCH_UP_BYTES && view.state.may_be_synchronous(peer.node)
+    if is_streaming {
+        let backlog = primary.position.lsn.bytes_since(standby.position.lsn);
+        return backlog > CATCH_UP_BYTES && view.state.may_be_synchronous(peer.node);
+    }
+    // Replay may wait indefinitely on a delayed standby, and on one whose agent has no reason to unblock it.
+    let is_listed = view
+        .state
+        .sync_rule()
+        .is_some_and(|rule| rule.members.contains(&peer.node));
+    let backlog = standby.position.lsn.bytes_since(standby.replay);
+    backlog > CATCH_UP_BYTES && is_listed && view.state.confirms_after_promotion(peer.node)
 }
