@@ -21,7 +21,7 @@ mod targets;
 
 pub use latency::CONNECT_RETRANSMISSION;
 pub(crate) use replacement::may_be_replaced_soon;
-pub use targets::{control, relevant_reports, subject};
+pub use targets::{control, is_established, relevant_reports, subject};
 
 use agent_core::cluster::ClusterState;
 use agent_core::ids::{Epoch, NodeId};

@@ -10,6 +10,7 @@ use super::state::DriverState;
 use crate::lease::LeaseStatus;
 use agent_core::cluster::FEATURE_LEVEL;
 use agent_core::ids::{Epoch, NodeId};
+use agent_core::time::MonoTime;
 use agent_core::view::{
     FenceLayer, FenceLayerState, FencingReport, HolderReport, NodeReport, PgObservation, Progress,
     RestartReport,
@@ -32,7 +33,7 @@ pub fn report(node: &Node) -> NodeReport {
     explain.extend(node.readiness.risks());
     let restart = finished_restart(node, &driver_state, pg.as_ref());
     let is_holder = state.holder == Some(node.id());
-    let holder = is_holder.then(|| holder_report(state.epoch, &lease, &driver_state));
+    let holder = is_holder.then(|| holder_report(state.epoch, &lease, &driver_state, node.clock.now()));
     NodeReport {
         node: node.id(),
         incarnation: node.incarnation,
@@ -99,7 +100,12 @@ fn withheld_settings(node: &Node) -> Option<String> {
 }
 
 /// Describes this node as the lease holder of `epoch`.
-fn holder_report(epoch: Epoch, lease: &LeaseStatus, driver_state: &DriverState) -> HolderReport {
+fn holder_report(
+    epoch: Epoch,
+    lease: &LeaseStatus,
+    driver_state: &DriverState,
+    now: MonoTime,
+) -> HolderReport {
     HolderReport {
         epoch,
         left: if lease.epoch == epoch {
@@ -108,6 +114,7 @@ fn holder_report(epoch: Epoch, lease: &LeaseStatus, driver_state: &DriverState) 
             Duration::ZERO
         },
         client_gate_open: driver_state.memory.client_gate_epoch == Some(epoch),
+        first_commit_is_late: driver_state.memory.first_commit_is_late(now),
         fenced: driver_state
             .primary
             .receipt()

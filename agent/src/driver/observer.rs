@@ -16,20 +16,22 @@
 
 use super::node::Node;
 use crate::server_config::credentials;
+use agent_core::cluster::ClusterState;
 use agent_core::ids::NodeId;
 use agent_core::service::CommitProgress;
 use agent_core::view::{ClusterView, NodeReport};
 use agent_decide::observer::{
-    CONNECT_RETRANSMISSION, Observer, Probe, Response, control, relevant_reports, subject,
+    CONNECT_RETRANSMISSION, Observer, Probe, Response, control, is_established, relevant_reports, subject,
 };
 use agent_postgres::DEFAULT_DATABASE;
 use parking_lot::Mutex;
 use pg_client::settings::Group;
 use pg_client::tls::Tls;
 use pg_client::{Connection, Error, Row, RowError, Target};
+use pg_formats::TimelineId;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::watch::{self, error::RecvError};
 use tokio::time::{Instant, sleep_until, timeout};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,7 +69,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     loop {
         let state = states.borrow_and_update().clone();
         // The primary that this node must measure, if any. The measurement starts over when that changes.
-        let measured = subject(&state, node.id());
+        let measured = current_subject(&node, &state);
         // If the cluster has rejected clients until now, the primary has yet to reload its configuration.
         let awaits_reload = refused_clients;
         refused_clients = state.clients.refused.is_some();
@@ -86,14 +88,30 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
                 decide(&node, &observer)
             );
         };
+        let subject_changes = async {
+            loop {
+                let state = states.borrow_and_update().clone();
+                if current_subject(&node, &state) != measured {
+                    return Ok::<(), RecvError>(());
+                }
+                tokio::select! {
+                    changed = states.changed() => changed?,
+                    () = node.rounds.wait(), if !is_established(&state) => {}
+                }
+            }
+        };
         tokio::select! {
             () = measure => {}
-            changed = states.wait_for(|state| subject(state, node.id()) != measured) => if changed.is_err() { return },
+            changed = subject_changes => if changed.is_err() { return },
             _ = stop.wait_for(|stop| *stop) => return,
         }
         node.lease.withhold(None);
         node.lock_state().service = None;
     }
+}
+
+fn current_subject(node: &Node, state: &ClusterState) -> Option<(NodeId, TimelineId)> {
+    subject(state, node.id(), &node.reports.view(), node.clock.now())
 }
 
 /// Calls `work` with the recent reports, including those that nodes without a Raft leader have sent to this one.

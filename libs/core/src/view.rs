@@ -416,6 +416,9 @@ pub struct HolderReport {
     /// Whether the node accepts writes: the synchronous set has acknowledged a write in this epoch.
     #[serde(rename = "gate_open")]
     pub client_gate_open: bool,
+    /// Whether the server has been promoted or restarted in place, and its first commit takes longer than usual.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub first_commit_is_late: bool,
     /// The fence receipt, once the server has been stopped in this epoch.
     pub fenced: Option<FenceReceipt>,
 }

@@ -301,6 +301,7 @@ pub(super) fn primary(lsn: u64) -> NodeReport {
         // The lease has two seconds left, and the primary accepts writes.
         left: Duration::from_secs(2),
         client_gate_open: true,
+        first_commit_is_late: false,
         fenced: None,
     };
     NodeReport {

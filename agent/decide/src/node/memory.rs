@@ -22,6 +22,8 @@ use std::time::Duration;
 
 /// After this many failed rewinds in one epoch, the node is reinitialized.
 const MAX_REWIND_FAILURES: u32 = 3;
+/// A first commit is usually acknowledged within this time, in which the logins of other nodes would only delay it.
+const FIRST_COMMIT_LATE_AFTER: Duration = Duration::from_millis(500);
 
 /// The state that the agent keeps between decisions. Losing the parts that are not stored on disk causes only delays,
 /// and is never unsafe.
@@ -94,6 +96,8 @@ pub struct NodeMemory {
     pub removed_slots_of: Option<Epoch>,
     /// Since when the server has been observed as a primary.
     pub primary_since: Option<MonoTime>,
+    /// Since when this lease holder's promoted or restarted server has been waiting for its first commit.
+    pub first_commit_pending_since: Option<MonoTime>,
     pub(super) streaming: StreamingState,
     /// The epoch of the last observation.
     epoch: Epoch,
@@ -249,6 +253,8 @@ impl Memory {
         let true_since = |earlier: Option<MonoTime>, holds: bool| holds.then(|| earlier.unwrap_or(now));
         memory.slots_ready_since = true_since(memory.slots_ready_since, pg.missing_slots.at_start);
         memory.primary_since = true_since(memory.primary_since, is_primary);
+        let is_pending = is_primary && memory.lacks_first_commit(state, seen.me);
+        memory.first_commit_pending_since = true_since(memory.first_commit_pending_since, is_pending);
         let others = state.data_members().filter(|(node, _)| *node != seen.me);
         let reports = others.filter_map(|(node, _)| seen.reports.fresh(node, now, REPORT_MAX_AGE));
         let has_enough = tenure::missing_standbys(state, reports.map(|it| &**it)) == 0;
@@ -335,6 +341,22 @@ impl Memory {
 }
 
 impl NodeMemory {
+    /// Returns whether the first commit takes so long that the other voters should measure this primary meanwhile.
+    #[must_use]
+    pub fn first_commit_is_late(&self, now: MonoTime) -> bool {
+        self.first_commit_pending_since
+            .is_some_and(|since| now.since(since) >= FIRST_COMMIT_LATE_AFTER)
+    }
+
+    /// Returns whether the lease holder `me` has made no commit since the grant, or since its restart in place.
+    fn lacks_first_commit(&self, state: &ClusterState, me: NodeId) -> bool {
+        let restart = state.restart_in_place(me);
+        let has_restarted = restart.is_some_and(|it| self.restarted_in_place.as_ref() == Some(&it.request));
+        state.holder == Some(me)
+            && self.client_gate_epoch != Some(state.epoch)
+            && (state.promotion.is_none() || has_restarted)
+    }
+
     /// Returns an observation as the other nodes should see it. Until a rewind ends, the slots' files remain, but
     /// no server will start with them.
     #[must_use]

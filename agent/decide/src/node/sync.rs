@@ -14,6 +14,7 @@
 //! A `Replica` is a standby's node together with the ID of its data directory. See "Changing the rule" in
 //! `docs/safety.md`.
 
+use super::successor::successor;
 use super::{Decision, NodeAction, NodeView};
 use crate::Poll;
 use agent_core::catalog::check;
@@ -29,6 +30,8 @@ use std::time::Duration;
 const MAX_JOIN_LAG: u64 = 16 << 20;
 /// Standbys have at least this long to follow a new primary before it commits without them.
 const MIN_FOLLOW_WAIT_MS: u64 = 3_000;
+/// Within this time, the other voters begin to measure a new or restarted primary, and report that they cannot reach it.
+const FIRST_MEASUREMENT_MS: u64 = 5_000;
 
 /// Returns the next step toward the desired rule. A change is in progress while the state lists several rules.
 pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
@@ -254,19 +257,30 @@ fn keep_absent_members(
     expirations.into_iter().min()
 }
 
-/// Returns the timeout for an absent member whose removal would leave too few standbys. A primary that has not accepted
-/// writes yet waits at least `MIN_FOLLOW_WAIT_MS`.
+/// Returns the timeout for an absent member whose removal would leave too few standbys. It is longer before the first
+/// commit, because a primary that no node can reach could not be replaced once it has committed alone.
 fn degrade_timeout(view: &NodeView<'_>) -> Duration {
-    let configured_ms = view.state.settings.sync_degrade_after_ms;
     let has_accepted_writes = view
         .state
         .promotion
         .is_some_and(|promotion| promotion.epoch == view.state.epoch);
-    if has_accepted_writes {
-        Duration::from_millis(configured_ms)
+    let minimum_ms = if view.memory.first_commit_pending_since.is_some() && others_could_replace(view) {
+        FIRST_MEASUREMENT_MS
+    } else if has_accepted_writes {
+        0
     } else {
-        Duration::from_millis(configured_ms.max(MIN_FOLLOW_WAIT_MS))
-    }
+        MIN_FOLLOW_WAIT_MS
+    };
+    Duration::from_millis(view.state.settings.sync_degrade_after_ms.max(minimum_ms))
+}
+
+/// Returns whether enough other voters are running to replace this primary if it cannot serve.
+fn others_could_replace(view: &NodeView<'_>) -> bool {
+    let reporting = view.peers.iter().map(|report| report.node);
+    let others = reporting.filter(|node| *node != view.me).collect();
+    view.state.settings.service_failover.is_on()
+        && view.state.voters.is_majority(&others)
+        && successor(view).is_ok()
 }
 
 /// Removes the standbys that stream but report no position, if enough others do both. A failover could not prove that

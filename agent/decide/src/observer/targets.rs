@@ -13,18 +13,36 @@ use pg_formats::TimelineId;
 use std::time::Duration;
 
 /// Returns the primary that `me` must measure, with the timeline that identifies its promotion. Besides the voters, the
-/// standbys of a `strict` primary measure it.
+/// standbys of a `strict` primary measure it. A new or restarted primary is measured once it accepts writes, or once its
+/// first commit is late, because the cause may be that no node reaches it.
 #[must_use]
-pub fn subject(state: &ClusterState, me: NodeId) -> Option<(NodeId, TimelineId)> {
+pub fn subject(
+    state: &ClusterState,
+    me: NodeId,
+    view: &ClusterView,
+    now: MonoTime,
+) -> Option<(NodeId, TimelineId)> {
+    let holder = state.holder.filter(|holder| *holder != me)?;
+    let first_commit_is_late = || {
+        let window = Duration::from_millis(state.settings.service_window_ms());
+        let lease = view.fresh(holder, now, window).and_then(|report| report.holder);
+        lease.is_some_and(|it| it.epoch == state.epoch && it.first_commit_is_late)
+    };
+    let must_serve = state.clients.refused.is_none() && (is_established(state) || first_commit_is_late());
+    let is_enabled = state.settings.service_failover != ServiceFailover::Off;
+    let is_observer = state.voters.votes(me) || is_strict_standby(state, me);
+    (must_serve && is_enabled && is_observer).then_some((holder, state.timeline))
+}
+
+/// Returns whether the primary has accepted writes, and is not being stopped or restarted. No report then affects
+/// [`subject`].
+#[must_use]
+pub fn is_established(state: &ClusterState) -> bool {
     let is_stopping = state
         .switchover
         .as_ref()
         .is_some_and(|it| it.phase == SwitchoverPhase::Stopping);
-    let must_serve = state.promotion.is_some() && state.clients.refused.is_none() && !is_stopping;
-    let is_enabled = state.settings.service_failover != ServiceFailover::Off;
-    let is_observer = state.voters.votes(me) || is_strict_standby(state, me);
-    let holder = state.holder.filter(|holder| *holder != me)?;
-    (must_serve && is_enabled && is_observer).then_some((holder, state.timeline))
+    state.promotion.is_some() && !is_stopping
 }
 
 /// Returns whether `node` streams directly from a `strict` primary, and could confirm its commits. Only such standbys

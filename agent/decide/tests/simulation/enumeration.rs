@@ -17,14 +17,14 @@ use std::sync::Mutex;
 
 /// What disturbs the healthy cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum First {
+pub enum First {
     Fault(StandingFault),
     Switchover,
     RestartInPlace,
 }
 
 impl First {
-    fn begin(self, world: &mut World) {
+    pub fn begin(self, world: &mut World) {
         let (primary, at) = (world.lease_holder(), world.wall());
         let command = match self {
             First::Fault(fault) => return world.inject_standing(fault),

@@ -78,6 +78,7 @@ impl World {
                 .and_then(|holder| holder.deadline())
                 .map_or(Duration::ZERO, |deadline| reading.until_any(deadline)),
             client_gate_open: agent.memory.client_gate_epoch == Some(state.epoch),
+            first_commit_is_late: agent.memory.first_commit_is_late(sim_node.clock.mono(self.now)),
             fenced: agent.receipt.filter(|receipt| receipt.epoch == state.epoch),
         });
         let is_data_node = sim_node.kind == agent_core::cluster::MemberKind::Data;

@@ -2,7 +2,7 @@
 //! leader, with and without the primary's cooperation.
 
 use crate::clock::{MS, Time};
-use crate::enumeration::{advance, healthy_cluster};
+use crate::enumeration::{First, advance, healthy_cluster};
 use crate::postgres::RunState;
 use crate::raft::{id, index};
 use crate::world::World;
@@ -95,10 +95,14 @@ impl World {
 
     /// Starts observers whose probes fail only over cut links.
     pub fn start_observers(&mut self) {
+        self.start_observers_of(Fault::CutLinks, 0);
+    }
+
+    fn start_observers_of(&mut self, fault: Fault, first_primary: usize) {
         let nodes = self.nodes.iter().map(|_| NodeState::default()).collect();
         self.service.get_or_insert(ServiceTest {
-            fault: Fault::CutLinks,
-            first_primary: 0,
+            fault,
+            first_primary,
             cooperates: true,
             mutant: None,
             nodes,
@@ -125,7 +129,7 @@ impl World {
             let is_steady = test.fault == Fault::OnlyLogins && test.mutant != Some(Mutant::CommitsDoNotCount);
             pg.probes.steady_commits_per_s = Some(if is_steady { 3 } else { 1 });
         }
-        let measured = subject(&state, id(node));
+        let measured = subject(&state, id(node), &self.agent(node).reports, now);
         if test.nodes[node].subject != measured {
             test.nodes[node] = NodeState {
                 subject: measured,
@@ -286,5 +290,40 @@ fn a_primary_is_replaced_once_if_it_cannot_serve_and_otherwise_never() {
         let violation = first_violation(Some(mutant));
         eprintln!("{mutant:?}: {violation:?}");
         assert!(violation.is_some(), "{mutant:?} survives");
+    }
+}
+
+/// In `quorum` mode, a primary that dropped its standbys in order to make its first commit could not be replaced.
+#[test]
+fn a_primary_whose_port_is_closed_from_its_start_is_replaced() {
+    for (layout, first) in [(3, 0), (2, 1), (5, 0)]
+        .into_iter()
+        .flat_map(|it| [(it, First::RestartInPlace), (it, First::Switchover)])
+    {
+        for (mode, leader) in
+            (0..layout.0 + layout.1).flat_map(|it| [(SyncMode::Quorum, it), (SyncMode::Strict, it)])
+        {
+            // In this mode, the last standby is promoted without a synchronous standby, so nothing can replace it.
+            if (layout.0, first, mode) == (2, First::Switchover, SyncMode::Quorum) {
+                continue;
+            }
+            let case = format!("{layout:?} {first:?} {mode:?} leader {leader}");
+            let verbose = std::env::var("PGCTL_SIM_CASE").is_ok_and(|name| name == case);
+            let mut world = healthy_cluster(layout, mode, leader, leader as u64, verbose);
+            let before = world.lease_holder();
+            first.begin(&mut world);
+            world.standing = Default::default();
+            world.convergence_deadline = Time::MAX;
+            while world.nodes[before].server.run == RunState::Primary {
+                advance(&mut world, MS);
+            }
+            let closed = index(world.raft.newest().switchover.as_ref().expect("a switchover").to);
+            world.net.closed_port = Some(closed);
+            world.start_observers_of(Fault::PortClosed, closed);
+            advance(&mut world, 30_000 * MS);
+            let serves = world.raft.newest().promotion.is_some() && world.lease_holder() != closed;
+            assert_eq!(world.checks.violation, None, "{case}");
+            assert!(serves, "{case}: {}", world.convergence_blocker());
+        }
     }
 }

@@ -321,6 +321,7 @@ pub fn healthy_holder(node: NodeId, epoch: u64, pg: PgObservation) -> NodeReport
             // The lease expires in one second, and the primary accepts writes.
             left: Duration::from_secs(1),
             client_gate_open: true,
+            first_commit_is_late: false,
             fenced: None,
         }),
         ..report(node, pg)

@@ -1,9 +1,12 @@
 //! Tests what an observer concludes from the responses of the primary.
 
-use crate::fixtures::{N1, N2, N3, at, nodes, primary, report, serving, standby};
+use crate::fixtures::{
+    N1, N2, N3, NOW, at, coordinator_view, healthy_holder, nodes, primary, report, serving, standby,
+};
 use agent_core::cluster::SyncMode;
 use agent_core::service::{CommitProgress, Service, ServiceReport, judge};
 use agent_core::time::MonoTime;
+use agent_core::view::ClusterView;
 use agent_decide::observer::{Observer, Probe, Response, subject};
 use pg_formats::Lsn;
 
@@ -131,6 +134,23 @@ fn a_standby_without_a_vote_observes_only_a_strict_primary() {
         let mut state = serving(mode);
         state.voters = Default::default();
         state.apply_voters(1, &[nodes(&[N1, N2])]);
-        assert_eq!(subject(&state, N3).is_some(), observes, "{mode:?}");
+        assert_eq!(
+            subject(&state, N3, &ClusterView::default(), NOW).is_some(),
+            observes,
+            "{mode:?}"
+        );
+    }
+}
+
+#[test]
+fn a_new_primary_is_measured_once_its_first_commit_is_late() {
+    let mut state = serving(SyncMode::Quorum);
+    state.promotion = None;
+    for (is_late, epoch, is_measured) in [(false, 1, false), (true, 1, true), (true, 0, false)] {
+        let mut holder = healthy_holder(N1, epoch, primary(at(2, 300), 100, 1, &[]));
+        let lease = holder.holder.as_mut().expect("a lease");
+        lease.first_commit_is_late = is_late;
+        let view = coordinator_view(N2, &state, vec![holder]);
+        assert_eq!(subject(&state, N2, &view.reports, NOW).is_some(), is_measured);
     }
 }

@@ -125,6 +125,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
             epoch: Epoch(5),
             left: Duration::from_secs(2),
             client_gate_open: true,
+            first_commit_is_late: false,
             fenced: None,
         }),
         // The node supports no epoch below this one.

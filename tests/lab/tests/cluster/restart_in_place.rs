@@ -77,13 +77,27 @@ async fn the_restarted_server_is_fenced_when_its_agent_hangs() -> Result<()> {
     fixture.finish().await.map(drop)
 }
 
-/// A reader keeps the server busy meanwhile.
+/// The voters only report it, so its own agent must give up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_strict_primary_that_its_standbys_cannot_reach_again_is_replaced() -> Result<()> {
+    restart_with_closed_port("strict", "alert", "first commit").await
+}
+
+/// It must not drop its standbys before the voters have measured it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quorum_primary_that_its_standbys_cannot_reach_again_is_replaced() -> Result<()> {
+    restart_with_closed_port("quorum", "on", "other nodes could not commit on it").await
+}
+
+/// Restarts a primary that accepts no new connection from other nodes, and expects a failover for `reason`. A reader
+/// keeps the server busy meanwhile.
+async fn restart_with_closed_port(mode: &str, service_failover: &str, reason: &str) -> Result<()> {
     let lab = Lab::with_hosts()?;
-    let builder = Cluster::builder(&lab, "unreached").sync_mode("strict");
+    let builder = Cluster::builder(&lab, "unreached").sync_mode(mode);
     let mut cluster = builder.timing("default").build()?;
     let (first, _) = start_with_goods(&mut cluster).await?;
+    let setting = format!("service_failover={service_failover}");
+    cluster.pgctl_ok(&["config", "set", &setting]).await?;
     let server = cluster.node(&first).pg_address()?;
     let nodes = Vec::from_iter(cluster.pg_addresses().iter().map(|it| it.ip().to_string())).join(", ");
     let rules = format!(
@@ -110,7 +124,7 @@ async fn a_strict_primary_that_its_standbys_cannot_reach_again_is_replaced() -> 
         "1001"
     );
     let history = cluster.pgctl_ok(&["history", "-o", "json"]).await?;
-    ensure!(history.contains("first commit"), "{history}");
+    ensure!(history.contains(reason), "{history}");
     Ok(())
 }
 

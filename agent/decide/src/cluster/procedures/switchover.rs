@@ -37,10 +37,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, switchover: &Swit
         return Step::Fail("the epoch in which the switchover was requested has ended".to_owned());
     }
     if switchover.phase == SwitchoverPhase::Stopping {
-        let reason = check::OLD_PRIMARY_STOPPED.waiting(
-            format!("primary \"{}\" is shutting down", view.name(holder)),
-            "Wait for the shutdown. The agent kills sessions that delay it.",
-        );
+        let reason = stopping_reason(view, holder);
         return Step::Wait(Wait::in_progress(Decision::wait("switchover-stopping", reason)));
     }
     let reasons = switchover_checks(&view.state, &view.reports, view.now, switchover);
@@ -79,6 +76,22 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, switchover: &Swit
     );
     let since = view.memory.switchover_since.unwrap_or(view.now);
     Step::Wait(wait.until(since.plus(limit), failure))
+}
+
+/// Explains what a switchover that has ordered the primary to stop is waiting for.
+fn stopping_reason(view: &CoordinatorView<'_>, holder: NodeId) -> Reason {
+    let name = view.name(holder);
+    let lease = view.fresh_report(holder).and_then(|report| report.holder);
+    if lease.is_some_and(|it| it.first_commit_is_late) {
+        return check::OLD_PRIMARY_STOPPED.waiting(
+            format!("primary \"{name}\" has restarted, and is waiting for its first commit"),
+            "Wait for the synchronous standbys to reconnect. Their checks show why they have not.",
+        );
+    }
+    check::OLD_PRIMARY_STOPPED.waiting(
+        format!("primary \"{name}\" is shutting down"),
+        "Wait for the shutdown. The agent kills sessions that delay it.",
+    )
 }
 
 /// Returns the node `requested`, or else the best standby, provided that it can be promoted.

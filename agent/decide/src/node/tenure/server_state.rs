@@ -174,7 +174,7 @@ fn when_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Tenure {
         let why = "the server is writable on the timeline of an earlier epoch";
         return release("not-promoted-under-this-epoch", why);
     }
-    // The voters do not measure a restarted primary either until it has made a first commit.
+    // A restarted primary must make a first commit too.
     let is_resuming = restarts::completed_restart(view).is_some() && !has_first_commit(view);
     // Clients that connect directly do not wait for the agent's first commit. Their activity proves nothing, though,
     // while all their commits must wait.
