@@ -49,9 +49,11 @@ fn current_manual_failover<'a>(view: &'a CoordinatorView<'_>) -> Option<&'a Manu
     request.filter(|request| request.epoch == view.state.epoch)
 }
 
+/// The target of a restart in place is the primary itself, unless the voters have since deposed it.
 fn current_switchover_target(view: &CoordinatorView<'_>) -> Option<NodeId> {
     let switchover = view.state.switchover.as_ref()?;
-    (switchover.epoch == view.state.epoch).then_some(switchover.to)
+    let was_deposed = view.state.holder == Some(switchover.to) && view.memory.lease_was_withheld;
+    (switchover.epoch == view.state.epoch && !was_deposed).then_some(switchover.to)
 }
 
 /// Builds the grants that one round of pledges allows.

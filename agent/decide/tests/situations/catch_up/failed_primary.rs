@@ -1,8 +1,9 @@
 //! Tests when a failover returns to the old primary n1, which has restarted and has the most WAL.
 
 use super::{Next, cluster, next, pass, pledge, pledged};
-use crate::fixtures::{N1, N2, N3, round};
-use agent_core::cluster::{Release, SyncMode};
+use crate::fixtures::{N1, N2, N3, request, round};
+use agent_core::cluster::{Command, Release, SyncMode};
+use agent_core::time::WallTime;
 
 #[test]
 fn failed_primary_is_the_last_choice() {
@@ -38,5 +39,27 @@ fn a_primary_that_could_not_serve_returns_only_after_every_source_has_stalled() 
             pass(&mut view, 5);
             assert_eq!(next(&mut view), Next::Grant(N1));
         }
+    }
+}
+
+#[test]
+fn a_restart_in_place_does_not_bring_back_a_primary_that_the_voters_have_deposed() {
+    let mut state = cluster(SyncMode::Quorum, 1, &[]);
+    let (request, at) = (request("restart"), WallTime(0));
+    let start = Command::StartSwitchover {
+        request: request.clone(),
+        to: N2,
+        at,
+        keeps_slots: false,
+    };
+    state.apply(&start).expect("accepted");
+    state
+        .apply(&Command::StopForSwitchover { request, at })
+        .expect("accepted");
+    state.switchover.as_mut().expect("a switchover").to = N1;
+    for (was_withheld, granted) in [(false, N1), (true, N2)] {
+        let mut view = pledged(&state, &[(N1, 400), (N2, 300), (N3, 300)]);
+        view.memory.lease_was_withheld = was_withheld;
+        assert_eq!(next(&mut view), Next::Grant(granted));
     }
 }
