@@ -55,8 +55,10 @@ const INSUFFICIENT_PRIVILEGE: &str = "42501";
 const DATA_SUBDIRECTORIES: [&str; 5] = ["global/", "base/", "pg_tblspc/", "pg_wal/", "pg_xact/"];
 /// The SQLSTATE classes for insufficient resources, system errors and internal errors.
 const SERVER_FAULT_CLASSES: [&str; 3] = ["53", "58", "XX"];
-/// The server ends the session if this node disappears.
-const SESSION_SETTINGS: [&str; 3] = [
+const SESSION_SETTINGS: [&str; 4] = [
+    // A login trigger that writes would otherwise make a slow standby look like a fault of the primary.
+    "synchronous_commit=local",
+    // The server ends the session if this node disappears.
     "tcp_keepalives_idle=10",
     "tcp_keepalives_interval=5",
     "tcp_user_timeout=15000",

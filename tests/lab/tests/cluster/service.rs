@@ -144,6 +144,29 @@ async fn a_strict_primary_that_reaches_only_witnesses_is_replaced() -> Result<()
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_login_trigger_makes_no_probe_wait_for_a_standby() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "trigger").postgres(lab::binaries::newest_postgres()?);
+    let mut cluster = builder.data_nodes(2).witnesses(1).sync_mode("strict").build()?;
+    let (primary, server) = start_with_goods(&mut cluster).await?;
+    let create = "CREATE TABLE logins (who name); \
+        CREATE FUNCTION on_login() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN \
+        IF current_setting('application_name') = 'pgctl-observer' AND NOT pg_is_in_recovery() THEN \
+        INSERT INTO public.logins VALUES (session_user); END IF; END $$; \
+        CREATE EVENT TRIGGER audit ON login EXECUTE FUNCTION on_login()";
+    cluster.node(&primary).sql(create).await?;
+    cluster
+        .node_mut(if primary == "n1" { "n2" } else { "n1" })
+        .power_off()?;
+    let before = lab::sql::value(server, "SELECT count(*) FROM logins").await?;
+    let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+        WHERE application_name = 'pgctl-observer'";
+    cluster.node(&primary).sql(terminate).await?;
+    // A commit that waits for a standby stays invisible.
+    wait_for_value(server, &format!("SELECT count(*) > {before} FROM logins"), "t").await
+}
+
 /// New backends may allocate `spare_kb` beyond the postmaster's memory. Open sessions are not affected.
 async fn exhaust_memory(spare_kb: u64) -> Result<()> {
     let lab = Lab::new()?;
