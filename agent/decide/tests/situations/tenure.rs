@@ -256,6 +256,21 @@ fn a_replay_backlog_excuses_the_first_commit_only_if_it_will_shrink() {
     }
 }
 
+/// Otherwise a standby that returns would get no time to connect.
+#[test]
+fn a_delayed_standby_does_not_count_as_running_for_the_first_commit() {
+    let mut state = strict_without_first_commit();
+    state.level = agent_core::cluster::FEATURE_LEVEL;
+    state
+        .tags
+        .entry(N3)
+        .or_default()
+        .insert("delay".to_owned(), "1h".to_owned());
+    state.sync = vec![rule(1, N1, 2, &[N2, N3])];
+    let view = stalled(N1, &state, primary(at(2, 300), 100, 1, &[]), 30);
+    assert_eq!(released(&view), None);
+}
+
 #[test]
 fn a_strict_primary_without_standbys_gains_time_only_by_the_checkpoint_that_a_rewind_needs() {
     let state = strict_without_first_commit();

@@ -75,14 +75,14 @@ fn lacks_synchronous_standbys(view: &NodeView<'_>) -> bool {
     missing_standbys(&view.state, view.peers.iter().map(|it| &**it)) > usize::from(failover_adds_standby)
 }
 
-/// Returns how many more standbys a commit needs than the reports of the `peers` show to be running.
+/// Returns how many more standbys a first commit needs than the reports of the `peers` show to be running.
 pub(in crate::node) fn missing_standbys<'a>(
     state: &ClusterState,
     peers: impl Iterator<Item = &'a NodeReport>,
 ) -> usize {
     let running = peers.filter(|peer| {
         let server = peer.pg.as_ref().map(|pg| &pg.server);
-        matches!(server, Some(Server::Standby(_))) && state.may_be_synchronous(peer.node)
+        matches!(server, Some(Server::Standby(_))) && state.confirms_after_promotion(peer.node)
     });
     let required = state.sync_rule().map_or(0, |rule| rule.k);
     (required as usize).saturating_sub(running.count())
