@@ -20,7 +20,7 @@ mod replacement;
 mod targets;
 
 pub use latency::CONNECT_RETRANSMISSION;
-pub(crate) use replacement::may_be_replaced_soon;
+pub(crate) use replacement::{is_replacement_allowed, may_be_replaced_soon};
 pub use targets::{control, is_established, relevant_reports, subject};
 
 use agent_core::cluster::ClusterState;

@@ -253,7 +253,9 @@ impl Memory {
         let true_since = |earlier: Option<MonoTime>, holds: bool| holds.then(|| earlier.unwrap_or(now));
         memory.slots_ready_since = true_since(memory.slots_ready_since, pg.missing_slots.at_start);
         memory.primary_since = true_since(memory.primary_since, is_primary);
-        let is_pending = is_primary && memory.lacks_first_commit(state, seen.me);
+        // This outlasts the server, because the next grant depends on what the voters have measured.
+        let has_run = is_primary || memory.first_commit_pending_since.is_some();
+        let is_pending = has_run && memory.lacks_first_commit(state, seen.me);
         memory.first_commit_pending_since = true_since(memory.first_commit_pending_since, is_pending);
         let others = state.data_members().filter(|(node, _)| *node != seen.me);
         let reports = others.filter_map(|(node, _)| seen.reports.fresh(node, now, REPORT_MAX_AGE));
@@ -380,6 +382,7 @@ impl NodeMemory {
         self.standby_liveness = StandbyLiveness::default();
         self.not_streaming_since = None;
         self.adopting_since = None;
+        self.first_commit_pending_since = None;
         self.sync_mark = None;
         self.failed_copy_sources.clear();
     }

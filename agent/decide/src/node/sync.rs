@@ -17,6 +17,7 @@
 use super::successor::successor;
 use super::{Decision, NodeAction, NodeView};
 use crate::Poll;
+use crate::observer::is_replacement_allowed;
 use agent_core::catalog::check;
 use agent_core::cluster::{Command, Replica, SyncMode, SyncRule};
 use agent_core::ids::{DataId, NodeId};
@@ -278,9 +279,7 @@ fn degrade_timeout(view: &NodeView<'_>) -> Duration {
 fn others_could_replace(view: &NodeView<'_>) -> bool {
     let reporting = view.peers.iter().map(|report| report.node);
     let others = reporting.filter(|node| *node != view.me).collect();
-    view.state.settings.service_failover.is_on()
-        && view.state.voters.is_majority(&others)
-        && successor(view).is_ok()
+    is_replacement_allowed(&view.state) && view.state.voters.is_majority(&others) && successor(view).is_ok()
 }
 
 /// Removes the standbys that stream but report no position, if enough others do both. A failover could not prove that

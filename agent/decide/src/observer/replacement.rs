@@ -33,7 +33,12 @@ pub(crate) fn may_be_replaced_soon(state: &ClusterState, reports: &[&NodeReport]
     }) && may_replace(state, reports).is_ok()
 }
 
-pub(super) fn may_replace(state: &ClusterState, reports: &[&NodeReport]) -> Result<(), Obstacle> {
+/// Returns whether the operator allows the voters to replace the primary.
+pub(crate) fn is_replacement_allowed(state: &ClusterState) -> bool {
+    check_allowed(state).is_ok()
+}
+
+fn check_allowed(state: &ClusterState) -> Result<(), Obstacle> {
     if !state.settings.service_failover.is_on() {
         return Err(Obstacle::Disabled);
     }
@@ -44,6 +49,11 @@ pub(super) fn may_replace(state: &ClusterState, reports: &[&NodeReport]) -> Resu
     {
         return Err(Obstacle::Paused);
     }
+    Ok(())
+}
+
+pub(super) fn may_replace(state: &ClusterState, reports: &[&NodeReport]) -> Result<(), Obstacle> {
+    check_allowed(state)?;
     let probation_ms = probation_ms(state);
     if measurements(state, reports).all(|(_, service)| service.served_ms < probation_ms) {
         return Err(Obstacle::Probation);

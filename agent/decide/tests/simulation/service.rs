@@ -324,6 +324,12 @@ fn a_primary_whose_port_is_closed_from_its_start_is_replaced() {
             let serves = world.raft.newest().promotion.is_some() && world.lease_holder() != closed;
             assert_eq!(world.checks.violation, None, "{case}");
             assert!(serves, "{case}: {}", world.convergence_blocker());
+            let mut grants = world.raft.newest().history.iter();
+            let is_marked = |grant: &EpochRecord| grant.why.contains(EpochRecord::UNABLE_TO_SERVE_MARKER);
+            assert!(
+                grants.next_back().is_some_and(is_marked),
+                "{case}: the probation has not begun"
+            );
         }
     }
 }

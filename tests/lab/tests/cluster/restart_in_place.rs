@@ -1,6 +1,6 @@
 //! Tests that a primary which is restarted in place keeps its timeline and its unlogged tables, and stays fenced.
 
-use crate::cli_helpers::run_pgctl;
+use crate::cli_helpers::{epoch, run_pgctl};
 use crate::disks::wait_for_new_primary;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use crate::rejoin::nft;
@@ -96,6 +96,7 @@ async fn restart_with_closed_port(mode: &str, service_failover: &str, reason: &s
     let builder = Cluster::builder(&lab, "unreached").sync_mode(mode);
     let mut cluster = builder.timing("default").build()?;
     let (first, _) = start_with_goods(&mut cluster).await?;
+    let epoch_before = epoch(&cluster).await?;
     let setting = format!("service_failover={service_failover}");
     cluster.pgctl_ok(&["config", "set", &setting]).await?;
     let server = cluster.node(&first).pg_address()?;
@@ -125,6 +126,7 @@ async fn restart_with_closed_port(mode: &str, service_failover: &str, reason: &s
     );
     let history = cluster.pgctl_ok(&["history", "-o", "json"]).await?;
     ensure!(history.contains(reason), "{history}");
+    assert_eq!(epoch(&cluster).await?, epoch_before + 1, "{history}");
     Ok(())
 }
 

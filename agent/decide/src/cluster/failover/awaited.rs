@@ -65,9 +65,9 @@ pub(super) fn awaited_node(
     wait_for("wait-for-the-target", target)
 }
 
-/// Returns an eligible standby that seems to run but has not pledged, if `chosen` is the old primary and could not
-/// serve. Perhaps only this Raft leader fails to reach the standby, and the same primary would fail again. The time
-/// limit spans changes of the leader, so that those end.
+/// Returns an eligible standby that seems to run but has not pledged a position, if `chosen` is the old primary and
+/// could not serve. Perhaps the standby is only slow, or only this Raft leader fails to reach it, and the same primary
+/// would fail again. The time limit spans changes of the leader, so that those end.
 pub(in crate::cluster) fn missing_replacement(
     view: &CoordinatorView<'_>,
     round: &ReleaseRound,
@@ -87,10 +87,17 @@ pub(in crate::cluster) fn missing_replacement(
     let may_be_stranded = |node: NodeId| view.reports.fresh(node, view.now, 2 * STRANDED_AFTER).is_some();
     let candidates = view.candidates();
     let eligible = candidates.standbys().filter(Fitness::is_eligible);
-    let mut missing = eligible
+    let has_postmaster = |node: NodeId| {
+        candidates
+            .observation(node)
+            .is_some_and(|pg| pg.postmaster_pid.is_some())
+    };
+    eligible
         .map(|it| it.node)
-        .filter(|node| !round.released.contains_key(node));
-    missing.find(|node| is_stranded(*node) || may_be_stranded(*node))
+        .find(|&node| match round.released.get(&node) {
+            Some(release) => release.position.is_none() && has_postmaster(node),
+            None => is_stranded(node) || may_be_stranded(node),
+        })
 }
 
 /// Returns whether `node` is the old primary, and was deposed by the voters or failed before it accepted writes. Its

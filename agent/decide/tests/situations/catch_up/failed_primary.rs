@@ -1,7 +1,7 @@
 //! Tests when a failover returns to the old primary n1, which has restarted and has the most WAL.
 
 use super::{Next, cluster, next, pass, pledge, pledged};
-use crate::fixtures::{N1, N2, N3, request, round};
+use crate::fixtures::{N1, N2, N3, NOW, down, report, request, round};
 use agent_core::cluster::{Command, Release, SyncMode};
 use agent_core::time::WallTime;
 
@@ -61,5 +61,21 @@ fn a_restart_in_place_does_not_bring_back_a_primary_that_the_voters_have_deposed
         let mut view = pledged(&state, &[(N1, 400), (N2, 300), (N3, 300)]);
         view.memory.lease_was_withheld = was_withheld;
         assert_eq!(next(&mut view), Next::Grant(granted));
+    }
+}
+
+#[test]
+fn a_deposed_primary_is_passed_over_for_a_while_if_a_running_standby_has_no_position_yet() {
+    let state = cluster(SyncMode::Quorum, 1, &[]);
+    for (postmaster, at_first) in [(Some(7), Next::Wait), (None, Next::Grant(N1))] {
+        let mut view = pledged(&state, &[(N1, 400)]);
+        let mut stalled = down();
+        stalled.postmaster_pid = postmaster;
+        view.reports.reports.insert(N2, (NOW, report(N2, stalled).into()));
+        view.memory.round = Some(round(2, &[(N1, pledge(N1, 400)), (N2, Release::at(None))]));
+        view.memory.lease_was_withheld = true;
+        assert_eq!(next(&mut view), at_first);
+        pass(&mut view, 8);
+        assert_eq!(next(&mut view), Next::Grant(N1));
     }
 }
