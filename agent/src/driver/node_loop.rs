@@ -36,7 +36,7 @@ const LOCKED_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the replication slots and the configuration files are maintained.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(2);
 /// PostgreSQL tries `restore_command` before it streams. For this long after a change of primary the command is
-/// interrupted, because the first commit waits for a standby.
+/// interrupted, because the first commit waits for a standby. A server that stops meanwhile gets that time again.
 const PREFER_STREAMING_WINDOW: Duration = Duration::from_secs(5);
 /// The maximum age of another node's report.
 pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(3);
@@ -169,6 +169,9 @@ impl<'a> NodeLoop<'a> {
             self.prefer_streaming_until = Some(round.began.plus(PREFER_STREAMING_WINDOW));
             node.lock_state().primary.epoch_seen = Some((epoch, round.began));
         }
+        if self.prefers_streaming(round) && matches!(round.pg.server, Server::Down | Server::Busy { .. }) {
+            self.prefer_streaming_until = Some(round.began.plus(PREFER_STREAMING_WINDOW));
+        }
         observation::update_memory(
             node,
             server,
@@ -179,17 +182,20 @@ impl<'a> NodeLoop<'a> {
         start::record_control(node, server, &round.state, &round.pg);
     }
 
+    fn prefers_streaming(&self, round: &Round) -> bool {
+        self.prefer_streaming_until
+            .is_some_and(|until| round.began < until)
+    }
+
     /// Interrupts a `restore_command` or a query that delays a change of primary.
     fn unblock_replication(&self, round: &Round) {
-        if let Server::Standby(standby) = &round.pg.server
-            && !standby
-                .receiver
-                .as_ref()
-                .is_some_and(|receiver| receiver.streaming)
-            && self
-                .prefer_streaming_until
-                .is_some_and(|until| round.began < until)
-        {
+        let awaits_wal = match &round.pg.server {
+            Server::Standby(standby) => !standby.receiver.as_ref().is_some_and(|it| it.streaming),
+            // Recovery runs the command even for the segments in `pg_wal`.
+            Server::Starting { .. } => true,
+            _ => false,
+        };
+        if awaits_wal && self.prefers_streaming(round) {
             self.server.instance.standby().interrupt_restore_command();
         }
         replay_conflicts::resolve(self.node, &round.state, &round.pg);

@@ -380,15 +380,39 @@ async fn failover_completes_with_slow_standby_queries() -> Result<()> {
     wait_for_value(cluster.node(primary).pg_address()?, COUNT, "1000").await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_restore_command_restarts_no_standby() -> Result<()> {
-    let lab = Lab::new()?;
+async fn start_with_slow_restore_command(lab: &Lab) -> Result<Cluster> {
     let slow = r#"test -n '%f' && sleep 3600 # an unreachable archive"#;
-    let mut cluster = Cluster::builder(&lab, "restoring").timing("default").build()?;
+    let mut cluster = Cluster::builder(lab, "restoring").timing("default").build()?;
     start_with_goods(&mut cluster).await?;
     cluster
         .pgctl_ok(&["config", "set", &format!("postgres.restore_command={slow}")])
         .await?;
+    Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_restore_command_blocks_no_standby_that_starts_after_a_change_of_primary() -> Result<()> {
+    let lab = Lab::new()?;
+    let cluster = start_with_slow_restore_command(&lab).await?;
+    let mut switchover = tokio::process::Command::from(cluster.pgctl_command()?);
+    let _client = switchover
+        .args(["switchover", "--to", "n2", "--yes"])
+        .kill_on_drop(true)
+        .spawn()?;
+    let follows_n2 = "SELECT count(*) FROM pg_stat_replication WHERE application_name ~ '^n3_e2'";
+    wait_for_value(cluster.node("n2").pg_address()?, follows_n2, "1").await?;
+    let n3 = cluster.node("n3").pg_address()?;
+    let started = lab::sql::value(n3, "SELECT pg_postmaster_start_time()").await?;
+    cluster.node("n3").signal_postmaster(Signal::SIGINT)?;
+    let has_restarted = format!("SELECT pg_postmaster_start_time() > '{started}'");
+    wait_for_value(n3, &has_restarted, "t").await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_restore_command_restarts_no_standby() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = start_with_slow_restore_command(&lab).await?;
     // These sessions must survive a switchover and a failover. A restart of their server would end them.
     let reader = open_session(cluster.node("n3"), "postgres", "").await?;
     let target = open_session(cluster.node("n2"), "postgres", "").await?;
