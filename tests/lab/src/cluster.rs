@@ -33,6 +33,13 @@ pub struct Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        // The logs are removed with the lab. nextest shows a test's output only if it has failed.
+        if std::env::var_os("NEXTEST").is_some() {
+            for node in &self.nodes {
+                eprintln!("--- agent of {}\n{}", node.name(), node.log_tail(60));
+                eprintln!("--- server of {}\n{}", node.name(), node.server_log_tail(30));
+            }
+        }
         if self.expects_failovers || std::thread::panicking() {
             return;
         }

@@ -106,10 +106,17 @@ impl Node {
 
     /// Returns the last lines of the agent's log, for failure messages.
     pub fn log_tail(&self, lines: usize) -> String {
-        let text = fs::read(self.log_path()).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text);
-        let all: Vec<&str> = text.lines().collect();
-        all[all.len().saturating_sub(lines)..].join("\n")
+        tail(&self.log_path(), lines)
+    }
+
+    /// Returns the last lines of the server's newest log in the default directory, for failure messages.
+    pub fn server_log_tail(&self, lines: usize) -> String {
+        let logs = fs::read_dir(self.host.dir().join("data.log"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        let newest = logs.max_by_key(|log| log.metadata().and_then(|it| it.modified()).ok());
+        newest.map_or_else(String::new, |log| tail(&log.path(), lines))
     }
 
     /// Powers the host on without starting the agent, so that a test can prepare its disk.
@@ -256,4 +263,11 @@ impl Node {
     pub async fn sql(&self, query: &str) -> Result<Vec<Vec<Option<String>>>> {
         sql::query(self.pg_address()?, query).await
     }
+}
+
+fn tail(log: &Path, lines: usize) -> String {
+    let text = fs::read(log).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    let all: Vec<&str> = text.lines().collect();
+    all[all.len().saturating_sub(lines)..].join("\n")
 }
