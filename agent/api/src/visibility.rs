@@ -3,6 +3,7 @@
 //! The waits are bounded and cannot fail, because the change is committed. `pgctl` then checks each node's progress, and
 //! reports the nodes on which the change is not in effect.
 
+use agent_core::cluster::ClusterState;
 use agent_core::ids::NodeId;
 use agent_core::view::{PgObservation, Progress, SLOT_PREFIX, Server, SlotObstacle};
 use agent_ports::{Consensus, Overview};
@@ -68,7 +69,7 @@ pub(super) async fn wait_until_rejoined(consensus: &dyn Consensus, overview: &dy
         let (state, view) = (consensus.state(), overview.view());
         let observation = |node| view.reports.get(&node)?.1.pg.as_ref();
         let (former, primary) = (observation(node), state.holder.and_then(observation));
-        let lacks_slots = former.zip(primary).is_some_and(|(it, primary)| awaits_slots(it, primary));
+        let lacks_slots = former.zip(primary).is_some_and(|(it, primary)| awaits_slots(&state, it, primary));
         let receives = matches!(former.map(|it| &it.server), Some(Server::Standby(standby))
             if standby.position.timeline == state.timeline && standby.receiver.as_ref().is_some_and(|it| it.streaming));
         // The node will not rejoin while the cluster is paused, an operator has fenced it, or it reports no progress.
@@ -81,12 +82,12 @@ pub(super) async fn wait_until_rejoined(consensus: &dyn Consensus, overview: &dy
 
 /// Returns whether `standby` lacks slots of `primary` that it will get without an operator. From version 17 on, a former
 /// primary drops its own slots at its first comparison, before PostgreSQL can make the copies.
-fn awaits_slots(standby: &PgObservation, primary: &PgObservation) -> bool {
-    use SlotObstacle::{ConsumerIsBehind, NotCompared, NotCopied};
+fn awaits_slots(state: &ClusterState, standby: &PgObservation, primary: &PgObservation) -> bool {
+    use SlotObstacle::{ConsumerIsBehind, NotCompared, NotCopied, NotRecorded};
     let mut names = primary.slot_names.iter().flatten();
     let is_unknown = standby.missing_slots.unchecked && names.any(|name| !name.starts_with(SLOT_PREFIX));
-    let mut obstacles = standby.slots_missing_from(Some(primary)).into_values();
-    is_unknown || obstacles.any(|it| matches!(it, NotCompared | NotCopied | ConsumerIsBehind))
+    let mut obstacles = state.slots_at_risk(standby, Some(primary)).into_values();
+    is_unknown || obstacles.any(|it| matches!(it, NotCompared | NotCopied | NotRecorded | ConsumerIsBehind))
 }
 
 /// Returns how far the node has acted on the log, or `None` if it is unresponsive or its agent is too old to report

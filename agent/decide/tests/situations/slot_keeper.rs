@@ -10,7 +10,7 @@ use agent_core::cluster::{
 };
 use agent_core::ids::{DataId, Epoch, NodeId, RequestId};
 use agent_core::time::{MonoTime, WallTime};
-use agent_core::view::FenceReceipt;
+use agent_core::view::{FenceReceipt, PgObservation, SlotObstacle};
 use agent_decide::cluster::{ClusterAction, CoordinatorView, decide};
 use pg_formats::Lsn;
 use std::collections::BTreeSet;
@@ -149,6 +149,60 @@ fn a_slot_that_a_serving_primary_lacks_counts_as_dropped() {
     state.epoch = state.epoch.next();
     record(&mut state, &["other"]);
     assert!(state.logical_slots.keys().eq(["other"]));
+}
+
+/// Returns a cluster whose feature level has just been raised from one without a record of the slots.
+fn cluster_without_record() -> ClusterState {
+    let mut state = serving(SyncMode::Quorum);
+    state.level = 4;
+    let raise = Command::RaiseLevel {
+        level: FEATURE_LEVEL,
+        at: WallTime(0),
+        auto_standbys: false,
+    };
+    state.apply(&raise).expect("it is accepted");
+    state
+}
+
+fn server_with_slot() -> PgObservation {
+    let mut pg = standby(at(2, 300), false);
+    pg.consumer_slots.insert("cdc".to_owned(), true);
+    pg.slot_names = Some(vec!["cdc".to_owned()]);
+    pg
+}
+
+/// Returns whether a promotion drops the copy of `cdc`.
+fn drops_copy(state: &ClusterState, previous: Option<&PgObservation>) -> bool {
+    let local = [("cdc".to_owned(), LocalSlot::default())];
+    let plan = state.plan_slots(&local.into(), None, previous, 16 << 20);
+    plan.dropped.contains("cdc")
+}
+
+#[test]
+fn a_record_that_no_primary_has_written_drops_no_slot() {
+    let (mut state, listing) = (cluster_without_record(), server_with_slot());
+    for previous in [None, Some(&listing)] {
+        assert!(!drops_copy(&state, previous));
+    }
+    record(&mut state, &[]);
+    assert_eq!(state.record_slots_command(names(&[])), None);
+    for previous in [None, Some(&listing)] {
+        assert!(drops_copy(&state, previous));
+    }
+}
+
+#[test]
+fn a_copy_that_a_promotion_would_drop_is_at_risk() {
+    let (mut state, pg) = (cluster_without_record(), server_with_slot());
+    let assert_risk = |state: &ClusterState, expected| {
+        assert_eq!(state.slots_at_risk(&pg, Some(&pg)).get("cdc").copied(), expected);
+        assert_eq!(drops_copy(state, Some(&pg)), expected.is_some());
+    };
+    assert_risk(&state, None);
+    record(&mut state, &["other"]);
+    assert_risk(&state, Some(SlotObstacle::NotRecorded));
+    record(&mut state, &["cdc", "other"]);
+    assert_risk(&state, None);
 }
 
 #[test]

@@ -124,7 +124,7 @@ impl Servers<'_> {
         if self.evidence.passes(node, Check::Libraries) == Answer::No {
             return Some("it lacks a library, which may be the output plugin".to_owned());
         }
-        let missing = standby.slots_missing_from(Some(self.primary));
+        let missing = self.evidence.state.slots_at_risk(standby, Some(self.primary));
         missing.get(slot).map(ToString::to_string)
     }
 

@@ -36,7 +36,7 @@ use serde::{Deserialize, Serialize};
 /// * 5: `service_failover`, `slot_wait_ms` and the record of logical slots.
 /// * 6: the record of a requested change of primary; whether a switchover must keep the slots; the end of the previous
 ///   primary's WAL in a grant; leaving; the times of a rolling restart; the expiration of a pause; the tables
-///   that differ in a major upgrade; the cause `start`.
+///   that differ in a major upgrade; the cause `start`; whether the logical slots have yet to be recorded.
 pub const FEATURE_LEVEL: u64 = 6;
 
 /// The result of the coordinator's promotion gate, and the revision of the state that it was based on.
@@ -163,6 +163,7 @@ impl ClusterState {
         if level <= self.level {
             return Ok(Applied::Unchanged);
         }
+        self.begin_slot_record(level);
         self.level = level;
         // The field only remembers that `auto` is still pending, so clear it now that the setting can take effect.
         self.auto_standbys = false;

@@ -18,7 +18,6 @@
 mod exposure;
 
 use super::ClusterState;
-use super::slot_record::SLOT_RECORD_LEVEL;
 use crate::view::{PgObservation, is_internal_slot, is_table_sync_slot};
 use exposure::MIN_GAP_BYTES;
 use pg_formats::Lsn;
@@ -203,9 +202,7 @@ impl ClusterState {
                 .is_some_and(|at| at.timeline > last_writable.timeline);
             return is_expected && other_cluster_has_written;
         }
-        let is_unrecorded = self.level >= SLOT_RECORD_LEVEL
-            && !is_internal_slot(name)
-            && !self.logical_slots.contains_key(name);
+        let is_unrecorded = self.record_omits_slot(name);
         match previous.and_then(|pg| pg.slot_names.as_ref()) {
             // Either the listing or the record can be the newer one.
             Some(listing) => {

@@ -1,15 +1,44 @@
 //! Records which logical replication slots exist, so that a promotion knows them without a report from the
 //! previous primary. See "Logical consumers" in `docs/safety.md`.
 
-use super::{Applied, ClusterState, Command};
+use super::{Applied, CHANGE_LEVEL, ClusterState, Command};
 use crate::ids::Epoch;
-use crate::view::PgObservation;
-use std::collections::BTreeSet;
+use crate::view::{PgObservation, SlotObstacle, is_internal_slot};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The feature level from which slots are recorded.
-pub(super) const SLOT_RECORD_LEVEL: u64 = 5;
+const SLOT_RECORD_LEVEL: u64 = 5;
 
 impl ClusterState {
+    /// Notes that the record starts empty, if the feature level is about to be raised to `level` and there was none.
+    pub(super) fn begin_slot_record(&mut self, level: u64) {
+        self.awaits_slot_record |= self.level < SLOT_RECORD_LEVEL && level >= CHANGE_LEVEL;
+    }
+
+    /// Returns whether a primary has recorded its slots, and `name` is not among them. A promotion takes such a slot
+    /// for one that was dropped.
+    pub(super) fn record_omits_slot(&self, name: &str) -> bool {
+        let has_record = self.level >= SLOT_RECORD_LEVEL && !self.awaits_slot_record;
+        has_record && !is_internal_slot(name) && !self.logical_slots.contains_key(name)
+    }
+
+    /// Returns the logical slots of `primary` that a promotion of `standby` could lose, each with the reason.
+    #[must_use]
+    pub fn slots_at_risk<'a>(
+        &self,
+        standby: &'a PgObservation,
+        primary: Option<&'a PgObservation>,
+    ) -> BTreeMap<&'a str, SlotObstacle> {
+        let mut at_risk = standby.slots_missing_from(primary);
+        // A standby cluster records no slots.
+        let recording = primary.filter(|_| !self.is_standby_cluster());
+        let originals = recording.into_iter().flat_map(|pg| pg.consumer_slots.keys());
+        for name in originals.filter(|name| self.record_omits_slot(name)) {
+            at_risk.entry(name).or_insert(SlotObstacle::NotRecorded);
+        }
+        at_risk
+    }
+
     /// Returns the command with which the primary records its slots `present`, unless that would change nothing.
     /// Every other slot counts as dropped, so that no copy of a lost slot retains WAL or comes back.
     #[must_use]
@@ -20,7 +49,8 @@ impl ClusterState {
             .logical_slots
             .iter()
             .filter(|(_, epoch)| **epoch == self.epoch);
-        let is_current = dropped.is_empty() && recorded.map(|(name, _)| name).eq(&present);
+        let is_current =
+            !self.awaits_slot_record && dropped.is_empty() && recorded.map(|(name, _)| name).eq(&present);
         (self.level >= SLOT_RECORD_LEVEL && !is_current).then_some(Command::RecordSlots {
             epoch: self.epoch,
             present,
@@ -46,6 +76,7 @@ impl ClusterState {
         if epoch != self.epoch || self.level < SLOT_RECORD_LEVEL {
             return Applied::Unchanged;
         }
+        self.awaits_slot_record = false;
         self.logical_slots
             .retain(|name, seen_in| *seen_in != epoch && !dropped.contains(name));
         self.logical_slots

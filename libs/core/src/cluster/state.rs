@@ -167,6 +167,10 @@ pub struct ClusterState {
     /// level 5.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub logical_slots: BTreeMap<String, Epoch>,
+    /// Set while no primary has recorded its slots yet, so that an empty `logical_slots` says nothing about them.
+    /// Requires feature level 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_slot_record: bool,
     /// A requested change of primary that has not led to writes yet. Requires feature level 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requested_change: Option<super::RequestedChange>,

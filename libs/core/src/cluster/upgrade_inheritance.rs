@@ -156,6 +156,7 @@ impl ClusterState {
             past_settings: _,
             aborted_upgrades: _,
             logical_slots: _,
+            awaits_slot_record: _,
             requested_change: _,
         } = self;
         let name_of = |node: &NodeId| members.get(node).map(|member| member.name.clone());

@@ -79,6 +79,8 @@ pub enum SlotObstacle {
     OldMinorVersion,
     #[error("the standby has not compared its copy with the original yet")]
     NotCompared,
+    #[error("the primary has not recorded the slot in the cluster state yet")]
+    NotRecorded,
     #[error("it has not been copied yet")]
     #[serde(other)]
     NotCopied,
@@ -100,6 +102,9 @@ impl SlotObstacle {
             Self::Delayed => "Promote another node.",
             Self::Cascading => "Let the node stream from the primary, or tag it \"nofailover\".",
             Self::OldMinorVersion => "Update PostgreSQL to at least 13.21, 14.18, 15.13, 16.9 or 17.5.",
+            Self::NotRecorded => {
+                "Wait a few seconds. If this persists, check the log of the primary's agent."
+            }
             Self::NeedsRestart | Self::NotCompared | Self::NotCopied => {
                 "Wait a minute. If this persists, check the logs of the standby's agent and server."
             }
@@ -109,8 +114,10 @@ impl SlotObstacle {
 
 impl PgObservation {
     /// Returns the logical slots of `primary` that this server could not serve after its promotion.
-    #[must_use]
-    pub fn slots_missing_from<'a>(&'a self, primary: Option<&'a Self>) -> BTreeMap<&'a str, SlotObstacle> {
+    pub(crate) fn slots_missing_from<'a>(
+        &'a self,
+        primary: Option<&'a Self>,
+    ) -> BTreeMap<&'a str, SlotObstacle> {
         let mut missing = BTreeMap::new();
         // The standby learns of a new slot only at its next comparison.
         for name in primary.iter().flat_map(|primary| primary.consumer_slots.keys()) {

@@ -23,7 +23,7 @@ impl<'a> Candidates<'a> {
     #[must_use]
     pub fn missing_slots(&self, node: NodeId) -> BTreeMap<&'a str, SlotObstacle> {
         self.observation(node)
-            .map_or_else(BTreeMap::new, |it| it.slots_missing_from(self.primary))
+            .map_or_else(BTreeMap::new, |it| self.state.slots_at_risk(it, self.primary))
     }
 
     /// Returns the physical slots of external WAL receivers that `node` lacks; `None` if its slots are not listed.
