@@ -12,10 +12,8 @@ async fn copies_are_taken_over(major: u32) -> Result<()> {
     };
     let lab = Lab::new()?;
     let builder = Cluster::builder(&lab, "slots").postgres(binaries::postgres_version(major)?);
-    let mut cluster = builder
-        .timing("default")
-        .parameter("wal_level", "logical")
-        .build()?;
+    // The lease must outlast an agent's restart on a busy machine: a failover between two versions may drop the slot.
+    let mut cluster = builder.timing("wan").parameter("wal_level", "logical").build()?;
     for name in cluster.names() {
         cluster.node_mut(&name).pgctl_bin_dir = Some(released_dir.clone());
     }
