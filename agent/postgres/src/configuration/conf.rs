@@ -79,6 +79,7 @@ impl ConfigFiles<'_> {
         }
         self.instance.logical_slots().record_written_settings(conf);
         changed |= self.write_consumer_block(conf)?;
+        self.instance.wal_files().write_archive_filter(conf)?;
         let text = self.render(conf);
         changed |= durable_file::replace_unsynced(&data_dir.join(INCLUDE_FILE), &text, FILE_MODE)?;
         changed |= self.write_include_line()?;

@@ -203,6 +203,7 @@ impl ConfigFiles<'_> {
             INCLUDE_FILE,
             CLIENTS_FILE,
             CONSUMER_BLOCK_FILE,
+            crate::wal::archive_filter::FILTER_FILE,
             hba::REFUSED_FILE,
             "pgctl.data",
             "pgctl.imported",

@@ -86,6 +86,7 @@ impl WalFiles<'_> {
     /// files instead.
     ///
     /// A standby cluster is exempt: while its source is unreachable, only the archive has the source's new timelines.
+    /// On every standby, `archive_filter` rejects the segments that a failover has discarded.
     ///
     /// PostgreSQL shuts down if the command dies of a signal. The outer shell reports SIGKILL as a missing file
     /// instead, so that the agent can interrupt a slow command during a failover.
@@ -96,13 +97,14 @@ impl WalFiles<'_> {
             .settings(conf)
             .remove("restore_command")?;
         // `outside` means that the upstream belongs to another cluster.
-        let filter = match &conf.upstream {
+        let history_filter = match &conf.upstream {
             Some(upstream) if upstream.outside => "",
             _ => "case %f in *.history) exit 1;; esac; ",
         };
         (conf.recovery.is_none() && !command.trim().is_empty()).then(|| {
             let command = pg_quote::shell_word(&command);
-            format!("{filter}/bin/sh -c {command}; {RESTORE_WRAPPER_END}")
+            let segment_filter = super::archive_filter::filter_command();
+            format!("{history_filter}{segment_filter}/bin/sh -c {command}; {RESTORE_WRAPPER_END}")
         })
     }
 

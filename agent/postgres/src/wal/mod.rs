@@ -4,6 +4,7 @@
 //! The structs below are borrowed views of an `Instance`, the agent's handle on that server. Their methods are
 //! implemented in the submodules.
 
+pub(crate) mod archive_filter;
 mod archived_timelines;
 pub(crate) mod fork_segments;
 pub(crate) mod history_archiving;

@@ -6,6 +6,8 @@
 //! Each test takes a backup, writes a numbered row after each promotion, and then recovers the backup on a server that
 //! no agent manages. That server must end up with all rows.
 
+mod discarded_wal;
+
 use crate::cli_helpers::{events, run_pgctl};
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, wait_for_value};
 use crate::plain::PlainServer;

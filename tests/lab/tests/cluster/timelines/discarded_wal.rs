@@ -1,0 +1,108 @@
+//! Tests that no standby restores the WAL that a failover has discarded from an archive that the operator manages.
+
+use super::{archive_with_cp, directory};
+use crate::cli_helpers::events;
+use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, wait_for_value};
+use anyhow::{Result, ensure};
+use lab::{Cluster, Lab, sql, wait_until};
+use std::net::SocketAddr;
+use std::path::Path;
+
+const ROWS: &str = "SELECT string_agg(name, ',' ORDER BY name) FROM t";
+
+/// Silences both WAL senders without closing their connections, as a power loss does.
+async fn stop_wal_senders(server: SocketAddr) -> Result<()> {
+    let senders = "SELECT string_agg(active_pid::text, ' ') FROM pg_replication_slots";
+    wait_until("both WAL senders are stopped", RECOVERY_TIMEOUT, || async {
+        let pids = sql::value(server, senders).await?;
+        ensure!(pids.split(' ').count() == 2, "a standby is reconnecting");
+        // The process IDs are those of the server's namespace.
+        let stop = format!("COPY (SELECT) TO PROGRAM 'cat >/dev/null; kill -STOP {pids}'");
+        sql::query(server, &stop).await.map(drop)
+    })
+    .await
+}
+
+/// Commits a row that only `server` has, and waits until its segment is in the archive.
+async fn archive_local_commit(server: SocketAddr, archive: &Path) -> Result<()> {
+    sql::query(
+        server,
+        "SET synchronous_commit = local; INSERT INTO t VALUES ('local')",
+    )
+    .await?;
+    let segment = sql::value(server, "SELECT pg_walfile_name(pg_switch_wal())").await?;
+    wait_until("the segment is archived", RECOVERY_TIMEOUT, || async {
+        ensure!(
+            std::fs::metadata(archive.join(&segment))?.len() == 16 << 20,
+            "it is incomplete"
+        );
+        Ok(())
+    })
+    .await
+}
+
+/// Makes `primary` remove its current segment, as it does once an absent node has exceeded its slot's budget.
+async fn recycle_current_segment(primary: SocketAddr) -> Result<()> {
+    let segment = sql::value(primary, "SELECT pg_walfile_name(pg_current_wal_lsn())").await?;
+    let exists = format!("SELECT count(*) FROM pg_ls_waldir() WHERE name = '{segment}'");
+    wait_until("the segment is recycled", RECOVERY_TIMEOUT, || async {
+        for statement in [
+            "SELECT pg_logical_emit_message(true, 'filler', ''), pg_switch_wal()",
+            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active",
+            "CHECKPOINT",
+        ] {
+            sql::query(primary, statement).await?;
+        }
+        ensure!(
+            sql::value(primary, &exists).await? == "0",
+            "{segment} is still there"
+        );
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn neither_a_surviving_nor_a_rewound_standby_restores_it() -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let (archive, failed) = (directory(&lab, "archive")?, directory(&lab, "failed")?);
+    // The archive fails once for each file that is named in `failed`.
+    let restore = format!(
+        "! rm {}/%f 2>/dev/null && cp {}/%f %p",
+        failed.display(),
+        archive.display()
+    );
+    let mut cluster = archive_with_cp(Cluster::builder(&lab, "discarded"), &archive)
+        .parameter("restore_command", &restore)
+        .timing("default")
+        .build()?;
+    let (former, server) = start_in_sync(&mut cluster).await?;
+    for statement in [
+        "SELECT pg_switch_wal()",
+        "CHECKPOINT",
+        "CREATE TABLE t AS SELECT 'before' AS name",
+    ] {
+        sql::query(server, statement).await?;
+    }
+    stop_wal_senders(server).await?;
+    archive_local_commit(server, &archive).await?;
+    cluster.isolate(&former)?;
+    cluster.node_mut(&former).power_off()?;
+
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let primary = cluster.node(&primary).pg_address()?;
+    sql::query(primary, "INSERT INTO t VALUES ('after')").await?;
+    let rows = sql::value(primary, ROWS).await?;
+    for node in cluster.nodes().iter().filter(|node| node.name() != former) {
+        wait_for_value(node.pg_address()?, ROWS, &rows).await?;
+    }
+    assert_eq!(events(&cluster, "diverged-wal-kept").await?, Vec::<String>::new());
+
+    let fork_segment = sql::value(primary, "SELECT pg_walfile_name(pg_current_wal_lsn())").await?;
+    recycle_current_segment(primary).await?;
+    std::fs::write(failed.join(fork_segment), "")?;
+    cluster.heal()?;
+    cluster.node_mut(&former).start().await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    wait_for_value(server, ROWS, &rows).await
+}
