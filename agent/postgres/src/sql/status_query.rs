@@ -50,7 +50,8 @@ SELECT json_build_object(
   'conninfo', CASE WHEN me.standby THEN current_setting('primary_conninfo') END,
   'slot', CASE WHEN me.standby THEN current_setting('primary_slot_name') END,
   'receiver', CASE WHEN me.standby THEN (SELECT json_build_object('pid', pid, 'status', status,
-    'latest_end', latest_end_lsn, 'timeline', received_tli) FROM pg_stat_wal_receiver WHERE pid IS NOT NULL) END,
+    'start', receive_start_lsn, 'latest_end', latest_end_lsn, 'timeline', received_tli)
+    FROM pg_stat_wal_receiver WHERE pid IS NOT NULL) END,
   'flush', CASE WHEN NOT me.standby THEN pg_current_wal_flush_lsn() END,
   'walfile', CASE WHEN NOT me.standby THEN pg_walfile_name(pg_current_wal_flush_lsn()) END,
   'synchronous_standby_names', current_setting('synchronous_standby_names'),
@@ -119,9 +120,21 @@ impl StatusRow {
 #[derive(Debug, Clone, Deserialize)]
 pub struct ReceiverRow {
     pub pid: i32,
-    pub status: Option<String>,
+    status: Option<String>,
+    /// The position from which it has requested WAL.
+    start: Option<Lsn>,
+    /// The end of WAL that an upstream last announced, possibly to an earlier WAL receiver.
     pub latest_end: Option<Lsn>,
     pub timeline: Option<TimelineId>,
+}
+
+impl ReceiverRow {
+    /// Returns whether it is streaming, as far as is known. Recent minor versions also have that status while they wait
+    /// for an upstream that has less WAL than the standby.
+    pub fn is_streaming(&self) -> bool {
+        let is_ahead = self.latest_end.is_some() && self.latest_end < self.start;
+        self.status.as_deref() == Some("streaming") && !is_ahead
+    }
 }
 
 /// One WAL sender of a primary.
@@ -185,6 +198,23 @@ mod tests {
         };
         assert_eq!(parse_upstream(text), Some(expected));
         assert_eq!(parse_upstream(""), None);
+    }
+
+    #[test]
+    fn a_receiver_that_waits_for_its_upstream_is_not_streaming() {
+        let is_streaming = |status: &str, latest_end| {
+            let row = ReceiverRow {
+                pid: 1,
+                status: Some(status.to_owned()),
+                start: Some(Lsn(0x600_0000)),
+                latest_end: Some(Lsn(latest_end)),
+                timeline: Some(TimelineId(3)),
+            };
+            row.is_streaming()
+        };
+        assert!(is_streaming("streaming", 0x600_0000));
+        assert!(!is_streaming("streaming", 0x502_11C0));
+        assert!(!is_streaming("waiting", 0x600_0000));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::sql::status_query::{StatusRow, parse_upstream};
 /// The parts of a status query that concern streaming.
 pub(crate) struct StandbyStatus {
     pub(super) upstream_config: Option<UpstreamConfig>,
-    /// Whether the WAL receiver's status is `streaming`.
+    /// Whether the WAL receiver is streaming, and an upstream has sent the server anything.
     pub(super) streams: bool,
     /// The wait event of the startup process.
     pub(super) replay_wait_event: Option<String>,
@@ -21,14 +21,10 @@ impl StandbyStatus {
     pub(crate) fn from_row(row: &StatusRow, control: Option<&ControlData>) -> Option<StandbyStatus> {
         let upstream = row.conninfo.as_deref().and_then(parse_upstream);
         let slot = row.slot.clone().filter(|slot| !slot.is_empty());
-        let streams = |status: &str| status == "streaming";
-        let receiver = row
-            .receiver
-            .as_ref()
-            .and_then(|receiver| receiver.status.as_deref());
+        let receiver = row.receiver.as_ref();
         row.standby.then(|| StandbyStatus {
             upstream_config: upstream.map(|upstream| UpstreamConfig { upstream, slot }),
-            streams: receiver.is_some_and(streams),
+            streams: receiver.is_some_and(|it| it.is_streaming() && it.latest_end.is_some()),
             replay_wait_event: row.startup_waits.clone(),
             too_low: limits_below_primary(row, control),
             server_version: row.version,

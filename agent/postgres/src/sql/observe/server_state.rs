@@ -37,7 +37,7 @@ impl Observer<'_> {
             replay_age_ms: status.replay_age_ms,
             upstream: status.conninfo.as_deref().and_then(parse_upstream),
             receiver: status.receiver.map(|receiver| Receiver {
-                streaming: receiver.status.as_deref() == Some("streaming"),
+                streaming: receiver.is_streaming(),
                 latest_end: receiver.latest_end.unwrap_or_default(),
             }),
             replay_paused: status.paused.unwrap_or(false),
