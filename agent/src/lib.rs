@@ -22,5 +22,6 @@ pub mod repository_check;
 pub mod server_config;
 pub mod shutdown;
 pub mod standalone;
+pub mod stop_signals;
 pub mod telemetry;
 pub mod volumes;

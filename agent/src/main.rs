@@ -4,7 +4,8 @@ use agent::guard_command::GuardArguments;
 use agent::node_file::{START_ERROR_VARIABLE, Source};
 use agent::repository_check::RepositoryCheck;
 use agent::{
-    app, config_check, container, departure, notify, reload, shutdown, standalone, telemetry, volumes,
+    app, config_check, container, departure, notify, reload, shutdown, standalone, stop_signals, telemetry,
+    volumes,
 };
 use agent_config::{ConfigError, Loaded};
 use agent_consensus::store::OpenError;
@@ -198,19 +199,23 @@ fn run(source: &Source, is_beside: bool, mut loaded: Loaded) -> anyhow::Result<(
     let result = app::run(&file, source);
     telemetry::trace::flush();
     match result {
-        Ok(()) if shutdown::is_restarting() => Err(execute_again(None)),
+        Ok(()) if shutdown::is_restarting() => execute_again(None),
         Err(error) if shutdown::is_restart(&error) => {
             tracing::info!("{error}");
-            Err(execute_again(None))
+            execute_again(None)
         }
-        Err(error) if source.can_fall_back() => Err(execute_again(Some(format!("{error:#}")))),
+        Err(error) if source.can_fall_back() => execute_again(Some(format!("{error:#}"))).and(Err(error)),
         result => result,
     }
 }
 
-/// Replaces this process with a new agent, and returns only if that fails. With a `start_error`, that agent uses the
-/// last valid configuration.
-fn execute_again(start_error: Option<String>) -> anyhow::Error {
+/// Replaces this process with a new agent. Returns if that fails, or if a signal has asked the agent to stop. With a
+/// `start_error`, the new agent uses the last valid configuration.
+fn execute_again(start_error: Option<String>) -> anyhow::Result<()> {
+    stop_signals::exit_on_next();
+    if stop_signals::has_arrived() {
+        return Ok(());
+    }
     notify::feed_watchdog();
     let mut argv = std::env::args_os();
     let mut command = std::process::Command::new(own_program());
@@ -218,7 +223,7 @@ fn execute_again(start_error: Option<String>) -> anyhow::Error {
         .env_remove(START_ERROR_VARIABLE)
         .envs(start_error.map(|error| (START_ERROR_VARIABLE, error)));
     let error = command.arg0(argv.next().unwrap_or_default()).args(argv).exec();
-    anyhow::Error::new(error).context("could not restart the agent")
+    Err(anyhow::Error::new(error).context("could not restart the agent"))
 }
 
 /// Returns the path of this program. Executing the real path preserves the process name, which `/proc/self/exe` would

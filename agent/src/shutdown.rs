@@ -6,7 +6,7 @@
 
 use crate::driver::node::Node;
 use crate::reload::{self, Change};
-use crate::{container, driver, notify};
+use crate::{container, driver, notify, stop_signals};
 use agent_core::view::WatchdogState;
 use agent_ports::service_manager;
 use agent_postgres::Instance;
@@ -139,10 +139,10 @@ pub fn request_restart() {
     RESTART_REQUEST.notify_one();
 }
 
-/// Returns whether the agent is stopping only to execute itself again.
+/// Returns whether the agent is stopping only to execute itself again. A request to stop wins over a restart.
 #[must_use]
 pub fn is_restarting() -> bool {
-    IS_RESTARTING.load(Ordering::SeqCst)
+    IS_RESTARTING.load(Ordering::SeqCst) && !stop_signals::has_arrived()
 }
 
 /// Installs the signal handlers. The returned value becomes true when the agent should exit. `text` is what `file` was
@@ -158,6 +158,7 @@ pub fn on_signal(
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut shutdown = signal(SignalKind::from_raw(container::SHUTDOWN as i32))?;
     let hangups = signal(SignalKind::hangup())?;
+    stop_signals::record()?;
     let (file, text) = (file.clone(), text.to_owned());
     let restart = || {
         IS_RESTARTING.store(true, Ordering::SeqCst);
@@ -175,12 +176,6 @@ pub fn on_signal(
         };
         prepare_exit(&targets, server_stop_reason).await;
         sender.send_replace(true);
-        // A request to stop wins over a restart that has begun.
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-        IS_RESTARTING.store(false, Ordering::SeqCst);
     });
     Ok(receiver)
 }

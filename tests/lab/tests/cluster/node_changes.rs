@@ -2,9 +2,12 @@
 
 use crate::cli_helpers::expect_failure;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, start_in_sync, wait_for_value};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, wait_until};
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_socket_directory_takes_effect_with_the_agents_restart() -> Result<()> {
@@ -59,6 +62,49 @@ async fn the_configuration_check_rejects_a_changed_node_name() -> Result<()> {
     let checked = agent.args(["--check-config", "--config", &path]).output()?;
     let names_owner = String::from_utf8_lossy(&checked.stderr).contains("identity.json");
     ensure!(checked.status.code() == Some(64) && names_owner, "{checked:?}");
+    Ok(())
+}
+
+/// Returns the `/proc` entries of the threads of the process's asynchronous runtime.
+fn runtime_threads(pid: i32) -> Result<Vec<PathBuf>> {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?
+        .flatten()
+        .map(|it| it.path());
+    let is_of_runtime = |thread: &PathBuf| {
+        std::fs::read_to_string(thread.join("comm")).is_ok_and(|it| it.starts_with("tokio"))
+    };
+    Ok(threads.filter(is_of_runtime).collect())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stop_request_ends_an_agent_that_is_restarting_for_a_reload() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "restarting")
+        .data_nodes(1)
+        .timing("wan")
+        .build()?;
+    let (name, _) = start_in_sync(&mut cluster).await?;
+    let path = cluster.config_path(&name);
+    for stop in [Signal::SIGTERM, Signal::SIGINT].repeat(4) {
+        let node = cluster.node_mut(&name);
+        let pid = node.agent_pid().context("a running agent")?;
+        std::fs::write(&path, std::fs::read_to_string(&path)? + "# changed\n")?;
+        // The oldest thread is a worker, which ends only with the runtime. The agent then executes itself at once.
+        let worker = runtime_threads(pid)?.into_iter().next().context("a runtime")?;
+        let signaled = Instant::now();
+        node.signal_agent(Signal::SIGHUP)?;
+        while worker.exists() {
+            ensure!(
+                signaled.elapsed() < RECOVERY_TIMEOUT,
+                "the agent does not restart"
+            );
+            std::thread::sleep(Duration::from_micros(20));
+        }
+        kill(Pid::from_raw(pid), stop)?;
+        node.agent().context("an agent")?.wait().await?;
+        node.start().await?;
+        cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+    }
     Ok(())
 }
 
