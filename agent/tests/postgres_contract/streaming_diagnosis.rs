@@ -131,6 +131,32 @@ fn reports_missing_slot_and_wrong_upstream() {
     });
 }
 
+/// Recent minor versions wait for such an upstream, and their WAL receiver has the status `streaming` meanwhile.
+#[test]
+fn reports_an_upstream_that_has_less_wal() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let behind = fixture.standby_of(&primary, "n2").await;
+        let standby = fixture.standby_of(&primary, "n3").await;
+        behind.pg.reloader().reconfigure(&conf(None)).await.unwrap();
+        behind.until_standby(|view| view.receiver.is_none()).await;
+        for sql in ["CREATE ROLE r", "SELECT pg_switch_wal()", "DROP ROLE r"] {
+            primary.pg.sessions().run_sql(sql).await.unwrap();
+        }
+        standby
+            .until_replayed(primary.until_primary(|_| true).await.position)
+            .await;
+
+        let cascading = conf(Some(behind.upstream("n3")));
+        standby.pg.reloader().reconfigure(&cascading).await.unwrap();
+        let is_refused = |diagnosis: &StreamingDiagnosis| matches!(&diagnosis.answer, Some(UpstreamAnswer::StreamingRefused { why, .. }) if why.contains("ahead"));
+        wait_for_diagnosis(&standby, "a diagnosis of an upstream that is behind", is_refused).await;
+        standby
+            .until_standby(|view| !view.receiver.as_ref().is_some_and(|it| it.streaming))
+            .await;
+    });
+}
+
 /// Starts a standby of `primary` with one additional setting.
 async fn start_standby_with_setting(
     fixture: &Fixture,

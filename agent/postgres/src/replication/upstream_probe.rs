@@ -126,14 +126,14 @@ impl StreamInspector<'_> {
                 return Ok(UpstreamAnswer::Diverged { at });
             }
         }
-        // A WAL receiver asks for whole segments, so round down to the segment's start. The last argument of
-        // `try_streaming` says whether the upstream has any WAL to send from there.
+        // A WAL receiver asks for whole segments, so round down to the segment's start. Only at its own end of WAL
+        // does the upstream stay silent: before it, it sends WAL, and beyond it, an error.
         let start = Lsn(standby_position.lsn.0 - standby_position.lsn.0 % control.segment_size);
         let streamed = upstream
             .try_streaming(
                 start,
                 timeline_at(&history, standby_position.lsn),
-                start < identity.wal_end,
+                start != identity.wal_end,
             )
             .await;
         match streamed {

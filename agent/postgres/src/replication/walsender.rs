@@ -115,7 +115,7 @@ impl Walsender {
         Ok(ServerIdentity::from_row(&row)?)
     }
 
-    /// Checks that the server can stream from `start`. `has_wal` means that it has WAL after that position.
+    /// Checks that the server can stream from `start`. `expects_reply` is false at its end of WAL.
     ///
     /// # Errors
     ///
@@ -124,14 +124,14 @@ impl Walsender {
         mut self,
         start: Lsn,
         timeline: TimelineId,
-        has_wal: bool,
+        expects_reply: bool,
     ) -> Result<(), WalSenderError> {
         self.query(&format!("START_REPLICATION PHYSICAL {start} TIMELINE {timeline}"))
             .await?;
         loop {
             match self.next().await? {
-                // Streaming has started, but a removed segment is noticed only when the server reads it.
-                b'W' if has_wal => {}
+                // Streaming has started, but the server checks the position and reads the segment only afterward.
+                b'W' if expects_reply => {}
                 b'd' if self.0.body().first() != Some(&b'w') => {}
                 // Streaming works, or the timeline has ended.
                 b'W' | b'd' | b'T' | b'c' => break,

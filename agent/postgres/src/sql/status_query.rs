@@ -50,7 +50,10 @@ SELECT json_build_object(
   'conninfo', CASE WHEN me.standby THEN current_setting('primary_conninfo') END,
   'slot', CASE WHEN me.standby THEN current_setting('primary_slot_name') END,
   'receiver', CASE WHEN me.standby THEN (SELECT json_build_object('pid', pid, 'status', status,
-    'start', receive_start_lsn, 'latest_end', latest_end_lsn, 'timeline', received_tli)
+    'latest_end', latest_end_lsn, 'timeline', received_tli,
+    -- A WAL receiver starts with one value for both times.
+    'has_message', last_msg_send_time <> last_msg_receipt_time,
+    'waits', (SELECT wait_event FROM pg_stat_get_activity(pg_stat_wal_receiver.pid)))
     FROM pg_stat_wal_receiver WHERE pid IS NOT NULL) END,
   'flush', CASE WHEN NOT me.standby THEN pg_current_wal_flush_lsn() END,
   'walfile', CASE WHEN NOT me.standby THEN pg_walfile_name(pg_current_wal_flush_lsn()) END,
@@ -121,19 +124,26 @@ impl StatusRow {
 pub struct ReceiverRow {
     pub pid: i32,
     status: Option<String>,
-    /// The position from which it has requested WAL.
-    start: Option<Lsn>,
+    /// Whether this process has received WAL or a keepalive.
+    has_message: Option<bool>,
+    /// Its wait event.
+    waits: Option<String>,
     /// The end of WAL that an upstream last announced, possibly to an earlier WAL receiver.
     pub latest_end: Option<Lsn>,
     pub timeline: Option<TimelineId>,
 }
 
 impl ReceiverRow {
-    /// Returns whether it is streaming, as far as is known. Recent minor versions also have that status while they wait
-    /// for an upstream that has less WAL than the standby.
+    /// Returns whether it is streaming. Recent minor versions also have that status while they poll an upstream that
+    /// has less WAL than the standby.
     pub fn is_streaming(&self) -> bool {
-        let is_ahead = self.latest_end.is_some() && self.latest_end < self.start;
-        self.status.as_deref() == Some("streaming") && !is_ahead
+        let has_stream = match self.waits.as_deref() {
+            Some("WalReceiverUpstreamCatchup") => false,
+            // An idle upstream may have sent nothing yet.
+            Some("WalReceiverMain") => true,
+            _ => self.has_message == Some(true),
+        };
+        self.status.as_deref() == Some("streaming") && has_stream
     }
 }
 
@@ -202,19 +212,25 @@ mod tests {
 
     #[test]
     fn a_receiver_that_waits_for_its_upstream_is_not_streaming() {
-        let is_streaming = |status: &str, latest_end| {
+        for (status, has_message, waits, expected) in [
+            ("streaming", true, None, true),
+            ("streaming", true, Some("WALSync"), true),
+            ("streaming", false, Some("WalReceiverMain"), true),
+            ("streaming", true, Some("WalReceiverUpstreamCatchup"), false),
+            ("streaming", false, Some("LibpqwalreceiverReceive"), false),
+            ("streaming", false, None, false),
+            ("waiting", true, None, false),
+        ] {
             let row = ReceiverRow {
                 pid: 1,
                 status: Some(status.to_owned()),
-                start: Some(Lsn(0x600_0000)),
-                latest_end: Some(Lsn(latest_end)),
+                has_message: Some(has_message),
+                waits: waits.map(str::to_owned),
+                latest_end: Some(Lsn(0x600_0000)),
                 timeline: Some(TimelineId(3)),
             };
-            row.is_streaming()
-        };
-        assert!(is_streaming("streaming", 0x600_0000));
-        assert!(!is_streaming("streaming", 0x502_11C0));
-        assert!(!is_streaming("waiting", 0x600_0000));
+            assert_eq!(row.is_streaming(), expected, "{row:?}");
+        }
     }
 
     #[test]
