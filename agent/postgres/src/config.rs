@@ -155,8 +155,6 @@ impl fmt::Debug for Credentials {
 pub struct ServerConf {
     /// The server to stream from. `None` leaves `primary_conninfo` empty.
     pub upstream: Option<Upstream>,
-    /// The timeline that the cluster has granted to the primary from which `upstream` has its WAL.
-    pub timeline: Option<pg_formats::TimelineId>,
     /// Further hosts and ports that the WAL receiver tries after `upstream`.
     pub other_upstreams: Vec<(String, u16)>,
     /// Whether an `upstream` in another cluster may be a standby. Otherwise it must accept writes.
@@ -201,7 +199,6 @@ impl ServerConf {
     pub(crate) fn standalone() -> ServerConf {
         ServerConf {
             upstream: None,
-            timeline: None,
             other_upstreams: Vec::new(),
             source_may_be_standby: false,
             upstream_password: None,

@@ -23,6 +23,7 @@ use crate::sql::control::ControlSessions;
 use crate::sql::observe::ObservationCache;
 use crate::sql::roles::Verifiers;
 use crate::sql::session::LoginState;
+use crate::wal::archive_filter::ArchiveFilter;
 use crate::wal::timelines::Timelines;
 use crate::{Credentials, InstanceConfig, PgError, TreeKiller};
 use parking_lot::Mutex;
@@ -73,6 +74,7 @@ struct Inner {
     verifiers: Verifiers,
     /// What is remembered between observations to find out why a standby is not streaming.
     stream_monitor: StreamMonitor,
+    archive_filter: ArchiveFilter,
     /// The server that this one replaces, if this is the new server of a major upgrade.
     old_server: std::sync::OnceLock<crate::OldServer>,
 }
@@ -142,6 +144,7 @@ impl Instance {
                 external_slots: ExternalSlots::default(),
                 verifiers: Verifiers::default(),
                 stream_monitor: StreamMonitor::default(),
+                archive_filter: ArchiveFilter::default(),
                 old_server: std::sync::OnceLock::new(),
                 config,
             }),

@@ -443,7 +443,6 @@ pub(crate) fn server_conf(conf: &Conf) -> ServerConf {
 pub(super) fn startup_conf(conf: &Conf, recovery: Option<Recovery>) -> ServerConf {
     ServerConf {
         upstream: conf.upstream.clone(),
-        timeline: conf.timeline,
         other_upstreams: Vec::new(),
         source_may_be_standby: conf.missed_wal_end.is_some(),
         upstream_password: None,

@@ -23,7 +23,7 @@ use agent_core::cluster::ClusterState;
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
 use agent_core::view::{PgObservation, Server};
-use agent_decide::node::{Conf, NodeMemory, NodeView};
+use agent_decide::node::{Conf, NodeMemory, NodeView, live_history};
 use decision::Wait;
 use std::borrow::Cow;
 use std::ops::ControlFlow;
@@ -50,6 +50,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     loop {
         let round = node_loop.observe().await;
         node_loop.remember(&round);
+        node_loop.filter_archive(&round);
         node_loop.unblock_replication(&round);
         node_loop.maintain(&round);
         let wait = node_loop.decide(&round);
@@ -185,6 +186,26 @@ impl<'a> NodeLoop<'a> {
     fn prefers_streaming(&self, round: &Round) -> bool {
         self.prefer_streaming_until
             .is_some_and(|until| round.began < until)
+    }
+
+    /// Limits the operator's `restore_command` to the running primary's history.
+    fn filter_archive(&self, round: &Round) {
+        let (node, instance) = (self.node, &self.server.instance);
+        let is_outdated = {
+            let (reports, now) = (node.reports.view(), node.clock.now());
+            let holder = round
+                .state
+                .holder
+                .and_then(|it| reports.fresh(it, now, MAX_REPORT_AGE));
+            let history = live_history(&round.state, holder.map(|report| &**report));
+            instance.wal_files().set_live_history(history)
+        };
+        if is_outdated {
+            let instance = instance.clone();
+            spawn_background(node, BackgroundTask::ArchiveFilter, async move {
+                Ok(instance.wal_files().update_archive_filter().await?)
+            });
+        }
     }
 
     /// Interrupts a `restore_command` or a query that delays a change of primary.

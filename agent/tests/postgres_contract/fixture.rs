@@ -269,7 +269,6 @@ pub async fn first_value(pg: &Instance, sql: &str) -> String {
 pub fn conf(upstream: Option<Upstream>) -> ServerConf {
     ServerConf {
         upstream,
-        timeline: None,
         other_upstreams: Vec::new(),
         source_may_be_standby: false,
         upstream_password: None,

@@ -8,14 +8,12 @@ use super::{NodeView, copy_source};
 use agent_core::cluster::{ClusterState, OtherCluster, ServerSettings, SitePhase, SyncMode, SyncRule};
 use agent_core::ids::NodeId;
 use agent_core::view::Upstream;
-use pg_formats::{Lsn, TimelineId};
+use pg_formats::Lsn;
 
 /// The settings in the agent's include file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conf {
     pub upstream: Option<Upstream>,
-    /// The timeline granted to the primary that this standby follows. The archive can have discarded WAL of earlier ones.
-    pub timeline: Option<TimelineId>,
     pub slot: Option<String>,
     /// Set while a standby leader fetches the last WAL of a source cluster that has no primary anymore: the end of that
     /// WAL. Only then may an `upstream` in another cluster be a standby.
@@ -45,7 +43,6 @@ impl Conf {
     pub fn without_upstream(state: &ClusterState, node: NodeId) -> Conf {
         Conf {
             upstream: None,
-            timeline: None,
             slot: None,
             missed_wal_end: None,
             synchronous_standby_names: SyncRule::unsatisfiable(),
@@ -108,8 +105,6 @@ impl NodeView<'_> {
     pub(super) fn standby_conf(&self, holder: NodeId) -> Option<Conf> {
         Some(Conf {
             upstream: Some(self.upstream(self.replication_source(holder))?),
-            // A standby cluster follows the timelines of its source.
-            timeline: (!self.state.is_standby_cluster()).then_some(self.state.timeline),
             slot: Some(self.state.slot_name(self.me)),
             ..self.admitted_conf()
         })

@@ -9,8 +9,8 @@
 //! position. `rule(epoch, primary, k, members)` makes commits wait for `k` of `members`.
 
 use crate::fixtures::{
-    N1, N2, N3, NOW, at, coordinator_view, down, healthy_holder, node_view, nodes, pledged_at, report, round,
-    rule, serving, standby,
+    N1, N2, N3, NOW, at, coordinator_view, down, healthy_holder, node_view, nodes, pledged_at, primary,
+    report, round, rule, serving, standby,
 };
 use agent_core::cluster::{
     Applied, Cause, ClusterState, Command, EpochChange, Rejected, Release, SyncMode, SyncRule, promotion_gate,
@@ -497,4 +497,18 @@ fn node_behind_its_grant_proves_nothing() {
     // The first grant of a standby cluster has no earlier rules.
     state.sync.retain(|rule| rule.primary == N2);
     assert_eq!(blocked_checks(&state, &short), ["acknowledged-commits-are-kept"]);
+}
+
+#[test]
+fn only_a_running_primary_on_the_granted_timeline_has_the_live_history() {
+    let state = serving(SyncMode::Quorum);
+    let timeline_of = |pg: Option<_>| {
+        let holder = pg.map(|pg| report(N1, pg));
+        agent_decide::node::live_history(&state, holder.as_ref()).map(|history| history.timeline)
+    };
+    let primary_on = |timeline| Some(primary(at(timeline, 200), 100, 1, &[]));
+    assert_eq!(timeline_of(primary_on(state.timeline.0)), Some(state.timeline));
+    assert_eq!(timeline_of(primary_on(state.timeline.0 + 1)), None);
+    assert_eq!(timeline_of(Some(down())), None);
+    assert_eq!(timeline_of(None), None);
 }

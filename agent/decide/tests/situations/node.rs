@@ -56,7 +56,6 @@ pub(crate) fn assert_decides(view: &NodeView<'_>, rule: &str, actions: &[&str]) 
 pub(crate) fn writable_conf(names: &str) -> Conf {
     Conf {
         upstream: None,
-        timeline: None,
         slot: None,
         missed_wal_end: None,
         synchronous_standby_names: names.to_owned(),

@@ -58,7 +58,6 @@ fn primary_view(state: &ClusterState, probes: ProbeResults) -> NodeView<'_> {
     let flushed_lsns = [(N2, 300), (N3, 300)];
     let mut view = node_view(N1, state, primary(at(2, 300), fork_lsn, epoch, &flushed_lsns));
     let conf = Conf {
-        timeline: None,
         upstream: None,
         slot: None,
         missed_wal_end: None,

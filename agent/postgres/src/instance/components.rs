@@ -164,6 +164,7 @@ impl Instance {
     #[must_use]
     pub fn wal_files(&self) -> WalFiles<'_> {
         WalFiles {
+            archive_filter: &self.inner.archive_filter,
             instance: self,
             config: &self.inner.config,
             timelines: &self.inner.timelines,

@@ -28,6 +28,7 @@ pub struct WalFiles<'a> {
     pub(crate) instance: &'a Instance,
     pub(crate) config: &'a InstanceConfig,
     pub(crate) timelines: &'a Timelines,
+    pub(crate) archive_filter: &'a archive_filter::ArchiveFilter,
 }
 
 /// Archives WAL and history files that the server has not archived, and removes archived WAL.

@@ -81,6 +81,8 @@ pub enum BackgroundTask {
     MarkConsistent,
     /// Completes the timeline history in the operator's WAL archive.
     ArchiveHistory,
+    /// Updates the list of segments that the operator's `restore_command` may restore.
+    ArchiveFilter,
     /// Queues the segments that a standby has replayed, but not queued for archiving.
     ArchiveSegments,
     /// Terminates the sessions that block WAL replay.
@@ -111,6 +113,7 @@ impl BackgroundTask {
             BackgroundTask::SearchBackup => "search for a backup",
             BackgroundTask::MarkConsistent => "mark the data directory as consistent",
             BackgroundTask::ArchiveHistory => "archive the timeline history",
+            BackgroundTask::ArchiveFilter => "update the filter of restore_command",
             BackgroundTask::ArchiveSegments => "queue the replayed WAL segments for archiving",
             BackgroundTask::ReplayConflicts => "terminate the sessions that block replay",
             BackgroundTask::EndSeeding => "remove what pgctl restore has left in the data directory",

@@ -3,19 +3,31 @@
 use super::{archive_with_cp, directory};
 use crate::cli_helpers::events;
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, wait_for_value};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use std::net::SocketAddr;
 use std::path::Path;
 
 const ROWS: &str = "SELECT string_agg(name, ',' ORDER BY name) FROM t";
 
-/// Silences both WAL senders without closing their connections, as a power loss does.
-async fn stop_wal_senders(server: SocketAddr) -> Result<()> {
+/// Creates the table in a new segment, so that the fork is inside that one.
+async fn create_table(server: SocketAddr) -> Result<()> {
+    for statement in [
+        "SELECT pg_switch_wal()",
+        "CHECKPOINT",
+        "CREATE TABLE t AS SELECT 'before' AS name",
+    ] {
+        sql::query(server, statement).await?;
+    }
+    Ok(())
+}
+
+/// Silences all `count` WAL senders without closing their connections, as a power loss does.
+async fn stop_wal_senders(server: SocketAddr, count: usize) -> Result<()> {
     let senders = "SELECT string_agg(active_pid::text, ' ') FROM pg_replication_slots";
-    wait_until("both WAL senders are stopped", RECOVERY_TIMEOUT, || async {
+    wait_until("all WAL senders are stopped", RECOVERY_TIMEOUT, || async {
         let pids = sql::value(server, senders).await?;
-        ensure!(pids.split(' ').count() == 2, "a standby is reconnecting");
+        ensure!(pids.split(' ').count() == count, "a standby is reconnecting");
         // The process IDs are those of the server's namespace.
         let stop = format!("COPY (SELECT) TO PROGRAM 'cat >/dev/null; kill -STOP {pids}'");
         sql::query(server, &stop).await.map(drop)
@@ -77,14 +89,8 @@ async fn neither_a_surviving_nor_a_rewound_standby_restores_it() -> Result<()> {
         .timing("default")
         .build()?;
     let (former, server) = start_in_sync(&mut cluster).await?;
-    for statement in [
-        "SELECT pg_switch_wal()",
-        "CHECKPOINT",
-        "CREATE TABLE t AS SELECT 'before' AS name",
-    ] {
-        sql::query(server, statement).await?;
-    }
-    stop_wal_senders(server).await?;
+    create_table(server).await?;
+    stop_wal_senders(server, 2).await?;
     archive_local_commit(server, &archive).await?;
     cluster.isolate(&former)?;
     cluster.node_mut(&former).power_off()?;
@@ -93,6 +99,7 @@ async fn neither_a_surviving_nor_a_rewound_standby_restores_it() -> Result<()> {
     let primary = cluster.node(&primary).pg_address()?;
     sql::query(primary, "INSERT INTO t VALUES ('after')").await?;
     let rows = sql::value(primary, ROWS).await?;
+    assert_eq!(rows, "after,before", "the failover has discarded no WAL");
     for node in cluster.nodes().iter().filter(|node| node.name() != former) {
         wait_for_value(node.pg_address()?, ROWS, &rows).await?;
     }
@@ -105,4 +112,80 @@ async fn neither_a_surviving_nor_a_rewound_standby_restores_it() -> Result<()> {
     cluster.node_mut(&former).start().await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     wait_for_value(server, ROWS, &rows).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_has_missed_the_failover_does_not_restore_it() -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let archive = directory(&lab, "archive")?;
+    let mut cluster = archive_with_cp(Cluster::builder(&lab, "absent"), &archive)
+        .parameter("restore_command", &format!("cp {}/%f %p", archive.display()))
+        .data_nodes(5)
+        .timing("default")
+        .build()?;
+    let (former, server) = start_in_sync(&mut cluster).await?;
+    let absent = cluster
+        .nodes()
+        .iter()
+        .find(|node| node.name() != former)
+        .context("a standby")?;
+    let (absent, standby) = (absent.name().to_owned(), absent.pg_address()?);
+    create_table(server).await?;
+    wait_for_value(standby, ROWS, "before").await?;
+    cluster.node_mut(&absent).power_off()?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let is_listed = format!("SELECT current_setting('synchronous_standby_names') ~ '{absent}_'");
+    wait_for_value(server, &is_listed, "f").await?;
+    stop_wal_senders(server, 3).await?;
+    archive_local_commit(server, &archive).await?;
+    cluster.isolate(&former)?;
+    cluster.node_mut(&former).power_off()?;
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    sql::query(
+        cluster.node(&primary).pg_address()?,
+        "INSERT INTO t VALUES ('after')",
+    )
+    .await?;
+
+    // Its agent starts the server for the former primary, and hears of no other.
+    cluster.isolate_from_peers(&absent)?;
+    cluster.node_mut(&absent).start().await?;
+    let has_tried_archive = "SELECT current_setting('restore_command') <> '' AND wait_event IN \
+        ('RecoveryWalStream', 'RecoveryRetrieveRetryInterval') FROM pg_stat_activity WHERE backend_type = 'startup'";
+    wait_for_value(standby, has_tried_archive, "t").await?;
+    assert_eq!(sql::value(standby, ROWS).await?, "before");
+    cluster.heal()?;
+    wait_for_value(standby, ROWS, "after,before").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_cannot_stream_restores_the_running_primarys_wal() -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let archive = directory(&lab, "archive")?;
+    let mut cluster = archive_with_cp(Cluster::builder(&lab, "behind"), &archive)
+        .parameter("restore_command", &format!("cp {}/%f %p", archive.display()))
+        .build()?;
+    let (former, server) = start_in_sync(&mut cluster).await?;
+    let mut others = cluster
+        .nodes()
+        .iter()
+        .map(|node| node.name().to_owned())
+        .filter(|name| *name != former);
+    let (absent, successor) = others.next().zip(others.next()).context("two standbys")?;
+    cluster.node_mut(&absent).power_off()?;
+    create_table(server).await?;
+    // The standby needs a whole segment of each timeline, and the one of the fork.
+    recycle_current_segment(server).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    cluster
+        .pgctl_ok(&["switchover", "--to", &successor, "--yes"])
+        .await?;
+    let primary = cluster.node(&successor).pg_address()?;
+    sql::query(primary, "INSERT INTO t VALUES ('after')").await?;
+    recycle_current_segment(primary).await?;
+    cluster.node_mut(&absent).start().await?;
+    wait_for_value(cluster.node(&absent).pg_address()?, ROWS, "after,before").await?;
+    let log = cluster.node(&absent).server_log_tail(1000);
+    ensure!(log.contains("restored log file"), "{log}");
+    Ok(())
 }
