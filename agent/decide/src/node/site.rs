@@ -100,6 +100,7 @@ fn decide_for_server(
     if view.can_reinitialize() {
         return set_data_aside(source_upstream, super::REINIT_REQUESTED.to_owned());
     }
+    let diagnosis = view.pg.not_streaming.as_ref();
     match &view.pg.server {
         Server::NoData => copy_data_directory(view, leader, site, source_upstream),
         Server::Down => start_or_repair(view, source_upstream, conf),
@@ -109,6 +110,13 @@ fn decide_for_server(
         ),
         Server::Standby(_) if has_stranded_slots(view) => {
             Decision::execute("restart-to-drop-slots", NodeAction::Stop)
+        }
+        // Settings that are lower than on the primary pause replay, also of local WAL, until the server restarts.
+        Server::Standby(_) | Server::Starting { .. }
+            if let Some(remedy) = diagnosis.and_then(not_streaming::insufficient_settings) =>
+        {
+            Decision::execute("start-with-the-primarys-settings", NodeAction::Stop)
+                .with_reason(remedy.reason())
         }
         Server::Standby(standby) => decide_for_running_standby(view, leader, source_upstream, standby),
         // The server was promoted manually. Its writes are detected later, by comparison with the source cluster.
@@ -313,16 +321,6 @@ fn decide_for_running_standby(
     source_upstream: &Upstream,
     standby: &StandbyView,
 ) -> Decision<NodeAction> {
-    // Settings that are lower than on the primary pause replay until the server restarts.
-    if let Some(remedy) = view
-        .pg
-        .not_streaming
-        .as_ref()
-        .and_then(not_streaming::insufficient_settings)
-    {
-        return Decision::execute("start-with-the-primarys-settings", NodeAction::Stop)
-            .with_reason(remedy.reason());
-    }
     let is_leader = leader == view.me;
     // The leader records the system identifier if the cluster has none yet. The caller sets the command's time.
     if is_leader

@@ -8,7 +8,7 @@ use agent_core::cluster::{ClusterState, Command, SiteCommand, SyncRule};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer};
 use agent_core::time::MonoTime;
-use agent_core::view::{PgObservation, Server};
+use agent_core::view::{PgObservation, Server, ServerPhase};
 use agent_decide::node::{Conf, NodeAction, NodeView};
 
 /// Returns the view of a running standby after it has applied the configuration that its agent asks for.
@@ -266,6 +266,10 @@ fn a_standby_restarts_for_the_source_clusters_higher_settings() {
         too_low: vec!["max_connections".to_owned()],
         ..StreamingDiagnosis::default()
     });
+    assert_node(&view, "start-with-the-primarys-settings", &[NodeAction::Stop]);
+    view.pg.server = Server::Starting {
+        phase: ServerPhase::Replaying,
+    };
     assert_node(&view, "start-with-the-primarys-settings", &[NodeAction::Stop]);
 }
 
