@@ -204,6 +204,7 @@ impl ConfigFiles<'_> {
             CLIENTS_FILE,
             CONSUMER_BLOCK_FILE,
             crate::wal::archive_filter::FILTER_FILE,
+            crate::wal::archive_filter::REQUEST_FILE,
             hba::REFUSED_FILE,
             "pgctl.data",
             "pgctl.imported",

@@ -3,8 +3,9 @@
 //! The archive can have the old primary's segment that contains the fork, and later ones. PostgreSQL requests them
 //! while it lacks the new timeline's history, and whenever the command fails for the new timeline's file.
 //!
-//! The filter is a shell script that lists the segments of the primary's history. It is a file, because
-//! `restore_command` is limited in length, and changing it needs a restart on version 13.
+//! The filter is a shell script. Its fixed part, which works without an agent, covers the second case. For the first,
+//! the agent adds the segments of the primary's history. It is a file, because `restore_command` is limited in length,
+//! and changing it needs a restart on version 13.
 
 use super::wal_files::segment_name;
 use crate::data_directory::durable_file;
@@ -13,6 +14,8 @@ use parking_lot::Mutex;
 use pg_formats::TimelineHistory;
 
 pub(crate) const FILTER_FILE: &str = "pgsql_tmp.pgctl-wal-filter";
+/// Where the script records the latest request for a segment.
+pub(crate) const REQUEST_FILE: &str = "pgsql_tmp.pgctl-wal-request";
 /// The length of the timeline ID at the start of a segment's name.
 const TIMELINE_DIGITS: usize = 8;
 
@@ -43,7 +46,7 @@ impl Allowed {
 
     /// Returns a script that exits with 0 for these segments. Without a `segment_size`, it allows no ended timeline.
     fn script(&self, segment_size: Option<u64>) -> String {
-        let mut cases = vec!["*.*) exit 0".to_owned()];
+        let mut cases = Vec::new();
         match self {
             Allowed::Nothing => {}
             Allowed::Everything => cases.push("*) exit 0".to_owned()),
@@ -58,11 +61,9 @@ impl Allowed {
                 }));
             }
         }
-        format!(
-            "# Written by pgctl-agent. Exits with 0 if recovery may restore the WAL file $1.\n\
-             case $1 in\n{} ;;\nesac\nexit 1\n",
-            cases.join(" ;;\n")
-        )
+        cases.push("*) exit 1".to_owned());
+        let fixed_part = include_str!("archive_filter.sh");
+        format!("{fixed_part}case $1 in\n{} ;;\nesac\n", cases.join(" ;;\n"))
     }
 }
 
@@ -135,6 +136,7 @@ mod tests {
     use super::*;
     use agent_core::view::Upstream;
     use pg_formats::{Lsn, TimelineId};
+    use std::path::Path;
     use std::process::Command;
 
     const SIZE: u64 = 16 << 20;
@@ -148,11 +150,15 @@ mod tests {
         if let Some(script) = script {
             std::fs::write(data_dir.path().join(FILTER_FILE), script).unwrap();
         }
+        allows_in(data_dir.path(), file)
+    }
+
+    fn allows_in(data_dir: &Path, file: &str) -> bool {
         let command = filter_command().replace("%f", file);
         let mut shell = Command::new("/bin/sh");
         let output = shell
             .args(["-c", &command])
-            .current_dir(&data_dir)
+            .current_dir(data_dir)
             .output()
             .unwrap();
         assert_eq!(String::from_utf8_lossy(&output.stderr), "");
@@ -194,6 +200,35 @@ mod tests {
                 .collect();
             assert_eq!(found.join(" "), expected, "{allowed:?}");
         }
+    }
+
+    #[test]
+    fn an_ancestors_segment_never_replaces_a_missing_one() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let dir = data_dir.path();
+        std::fs::write(dir.join(FILTER_FILE), Allowed::Everything.script(None)).unwrap();
+        // The requests of a server, in their order.
+        for (timeline, number, expected) in [
+            (1, 3, true),
+            (1, 3, true),
+            (27, 4, true),
+            (26, 4, false),
+            (1, 4, false),
+            (27, 4, true),
+            // After a restart, it goes back to its restartpoint.
+            (1, 3, true),
+            (1, 4, true),
+        ] {
+            let file = segment_name(TimelineId(timeline), Lsn(number * SIZE), SIZE);
+            assert_eq!(allows_in(dir, &file), expected, "{file}");
+            assert_eq!(
+                std::fs::read_to_string(dir.join(REQUEST_FILE)).unwrap().trim(),
+                file
+            );
+        }
+        std::fs::create_dir(dir.join("pg_wal")).unwrap();
+        std::fs::write(dir.join("pg_wal/00000002.unreachable"), "").unwrap();
+        assert!(!allows_in(dir, "00000002.history") && allows_in(dir, "00000003.history"));
     }
 
     #[test]

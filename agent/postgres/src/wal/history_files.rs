@@ -86,7 +86,7 @@ impl WalFiles<'_> {
     /// files instead.
     ///
     /// A standby cluster is exempt: while its source is unreachable, only the archive has the source's new timelines.
-    /// On other standbys, `archive_filter` rejects the segments that a failover has discarded.
+    /// On every standby, `archive_filter` rejects the segments that a failover has discarded.
     ///
     /// PostgreSQL shuts down if the command dies of a signal. The outer shell reports SIGKILL as a missing file
     /// instead, so that the agent can interrupt a slow command during a failover.

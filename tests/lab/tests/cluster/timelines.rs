@@ -42,6 +42,11 @@ fn archive_with_cp(cluster: ClusterBuilder, archive: &Path) -> ClusterBuilder {
         .parameter("archive_command", &command)
 }
 
+/// Also restores from the archive.
+fn with_shared_archive(cluster: ClusterBuilder, archive: &Path) -> ClusterBuilder {
+    archive_with_cp(cluster, archive).parameter("restore_command", &format!("cp {}/%f %p", archive.display()))
+}
+
 /// Inserts a row with `id` on the primary, and waits until the archiver has nothing left to do. Returns the primary's
 /// address.
 async fn write_and_archive(cluster: &Cluster, id: u32) -> Result<SocketAddr> {
@@ -477,4 +482,27 @@ async fn a_rewind_leaves_no_wal_under_the_names_of_the_next_timeline() -> Result
     assert_eq!(timeline(write_and_archive(&cluster, 3).await?).await?, 3);
     let rows = "SELECT string_agg(id::text, ',' ORDER BY id) FROM t";
     wait_for_value(promoted_at, rows, "1,2,3").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_starting_standby_cluster_restarts_for_higher_limits_in_the_archive() -> Result<()> {
+    let lab = Lab::new()?;
+    let archive = directory(&lab, "wal")?;
+    let (mut east, mut west) = two_sites(&lab, |cluster| {
+        with_shared_archive(cluster, &archive).timing("default")
+    })
+    .await?;
+    west.node_mut("n1").power_off()?;
+    let node = east.node_mut("n1");
+    node.power_off()?;
+    let postgres = node.config.postgres.as_mut().context("a data node")?;
+    postgres
+        .parameters
+        .insert("max_connections".to_owned(), "77".to_owned());
+    node.start().await?;
+    let source = write_and_archive(&east, 1).await?;
+    assert_eq!(sql::value(source, "SHOW max_connections").await?, "77");
+    wait_for_value(source, HISTORY_IS_ARCHIVED, "t").await?;
+    west.node_mut("n1").start().await?;
+    wait_for_value(west.node("n1").pg_address()?, "SELECT count(*) FROM t", "1").await
 }

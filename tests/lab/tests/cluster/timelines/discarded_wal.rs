@@ -1,8 +1,12 @@
 //! Tests that no standby restores the WAL that a failover has discarded from an archive that the operator manages.
 
-use super::{archive_with_cp, directory};
+use super::{
+    HISTORY_IS_ARCHIVED, archive_with_cp, base_backup, directory, timeline, with_shared_archive,
+    write_and_archive,
+};
 use crate::cli_helpers::events;
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, wait_for_value};
+use crate::site_safety::two_sites;
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use std::net::SocketAddr;
@@ -118,8 +122,7 @@ async fn neither_a_surviving_nor_a_rewound_standby_restores_it() -> Result<()> {
 async fn a_standby_that_has_missed_the_failover_does_not_restore_it() -> Result<()> {
     let lab = Lab::with_hosts()?;
     let archive = directory(&lab, "archive")?;
-    let mut cluster = archive_with_cp(Cluster::builder(&lab, "absent"), &archive)
-        .parameter("restore_command", &format!("cp {}/%f %p", archive.display()))
+    let mut cluster = with_shared_archive(Cluster::builder(&lab, "absent"), &archive)
         .data_nodes(5)
         .timing("default")
         .build()?;
@@ -162,9 +165,7 @@ async fn a_standby_that_has_missed_the_failover_does_not_restore_it() -> Result<
 async fn a_standby_that_cannot_stream_restores_the_running_primarys_wal() -> Result<()> {
     let lab = Lab::with_hosts()?;
     let archive = directory(&lab, "archive")?;
-    let mut cluster = archive_with_cp(Cluster::builder(&lab, "behind"), &archive)
-        .parameter("restore_command", &format!("cp {}/%f %p", archive.display()))
-        .build()?;
+    let mut cluster = with_shared_archive(Cluster::builder(&lab, "behind"), &archive).build()?;
     let (former, server) = start_in_sync(&mut cluster).await?;
     let mut others = cluster
         .nodes()
@@ -188,4 +189,67 @@ async fn a_standby_that_cannot_stream_restores_the_running_primarys_wal() -> Res
     let log = cluster.node(&absent).server_log_tail(1000);
     ensure!(log.contains("restored log file"), "{log}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_cluster_does_not_restore_it_in_place_of_the_new_timelines_segment() -> Result<()> {
+    let lab = Lab::new()?;
+    let archive = directory(&lab, "archive")?;
+    let (mut east, mut west) = two_sites(&lab, |cluster| {
+        with_shared_archive(cluster, &archive).timing("default")
+    })
+    .await?;
+    let (source, standby) = (east.node("n1").pg_address()?, west.node("n1").pg_address()?);
+    create_table(source).await?;
+    wait_for_value(standby, ROWS, "before").await?;
+    west.node_mut("n1").power_off()?;
+
+    // A copy plays the former primary: it continues the old timeline, and archives the segment of the fork.
+    let mut former = base_backup(&east).await?;
+    let ended = timeline(source).await?;
+    east.node_mut("n1").power_off()?;
+    east.node_mut("n1").start().await?;
+    east.wait_for_primary(RECOVERY_TIMEOUT).await?;
+    assert!(timeline(source).await? > ended);
+    let settings = format!(
+        "archive_mode = on\narchive_command = 'cp %p {}/%f'",
+        archive.display()
+    );
+    std::fs::write(former.data_dir().join("postgresql.conf"), settings)?;
+    former.start().await?;
+    archive_local_commit(former.address, &archive).await?;
+    wait_for_value(source, HISTORY_IS_ARCHIVED, "t").await?;
+    sql::query(source, "INSERT INTO t VALUES ('after')").await?;
+
+    west.node_mut("n1").start().await?;
+    wait_for_value(standby, ROWS, "after,before").await?;
+    assert_eq!(events(&west, "diverged-wal-kept").await?, Vec::<String>::new());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_foreign_history_file_stops_neither_the_replay_nor_the_start_of_a_standby_cluster() -> Result<()> {
+    const COUNT: &str = "SELECT count(*) FROM t";
+    let lab = Lab::new()?;
+    let archive = directory(&lab, "archive")?;
+    let (east, mut west) = two_sites(&lab, |cluster| with_shared_archive(cluster, &archive)).await?;
+    let (source, standby) = (write_and_archive(&east, 1).await?, west.node("n1").pg_address()?);
+    wait_for_value(standby, COUNT, "1").await?;
+    sql::query(source, "CHECKPOINT").await?;
+    let current = timeline(source).await?;
+    let own = std::fs::read_to_string(archive.join(format!("{current:08X}.history")))?;
+    let foreign = format!("{own}\n{current}\t0/2000000\tx\n");
+    std::fs::write(archive.join(format!("{:08X}.history", current + 1)), foreign)?;
+
+    let end_stream = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
+    sql::query(source, "ALTER ROLE site NOLOGIN").await?;
+    sql::query(source, end_stream).await?;
+    write_and_archive(&east, 2).await?;
+    wait_for_value(standby, COUNT, "2").await?;
+
+    sql::query(standby, "CHECKPOINT").await?;
+    west.node_mut("n1").power_off()?;
+    write_and_archive(&east, 3).await?;
+    west.node_mut("n1").start().await?;
+    wait_for_value(standby, COUNT, "3").await
 }
