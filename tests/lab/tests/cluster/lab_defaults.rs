@@ -6,6 +6,10 @@ use lab::{Lab, sql};
 use nix::sys::signal::Signal;
 use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
+
+/// How long a problem must last before an agent logs it.
+const PROBLEM_SETTLING_TIME: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn default_cluster_is_secured_and_detects_failovers() -> Result<()> {
@@ -45,7 +49,22 @@ async fn default_cluster_is_secured_and_detects_failovers() -> Result<()> {
 async fn a_clean_start_and_stop_log_no_warning() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = lab::Cluster::builder(&lab, "quiet").build()?;
+    let began = Instant::now();
     crate::fixture::start_in_sync(&mut cluster).await?;
+    // On a slow machine, the standbys are missing for long enough that the agents rightly report it.
+    let mut slow_start = String::new();
+    if began.elapsed() >= PROBLEM_SETTLING_TIME {
+        for node in cluster.nodes() {
+            slow_start += &std::fs::read_to_string(node.log_path())?;
+        }
+    }
+    let reports_slow_start = |line: &str| {
+        let is_missing_standby = |id| line.contains(&format!("problem=\"{id}\""));
+        slow_start.contains(line)
+            && ["not-streaming", "sync-degraded", "loss-is-fatal"]
+                .into_iter()
+                .any(is_missing_standby)
+    };
     for name in cluster.names() {
         cluster.node(&name).signal_agent(Signal::SIGTERM)?;
         lab::wait_until("the agent exits", lab::DEADLINE, || async {
@@ -60,7 +79,9 @@ async fn a_clean_start_and_stop_log_no_warning() -> Result<()> {
         ensure!(log.contains(" INFO "), "{log}");
         // The warning about a kernel without nf_tables is legitimate.
         let unexpected = |line: &&str| {
-            (line.contains(" WARN ") || line.contains(" ERROR ")) && !line.contains("kernel lease")
+            (line.contains(" WARN ") || line.contains(" ERROR "))
+                && !line.contains("kernel lease")
+                && !reports_slow_start(line)
         };
         assert_eq!(log.lines().filter(unexpected).collect::<Vec<_>>(), [""; 0]);
     }
