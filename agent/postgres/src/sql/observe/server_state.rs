@@ -108,15 +108,30 @@ impl Observer<'_> {
             .or_else(|| Some(self.instance.data_directory().control_data().ok()??.file.timeline))?;
         // The WAL may end on an ancestor of that timeline, which its history shows. A copy that was started on this
         // timeline may lack the history file. All its WAL is then on this timeline.
-        let timeline_at_end = self
-            .instance
-            .wal_files()
-            .history(timeline)
-            .map_or(timeline, |history| wal_files::timeline_of_end(&history, lsn));
+        let history = self.instance.wal_files().history(timeline).ok();
+        if let Some(position) = history.as_ref().and_then(|it| self.overrun_position(it, status)) {
+            return Some(position);
+        }
+        let timeline_at_end = history.map_or(timeline, |history| wal_files::timeline_of_end(&history, lsn));
         // A restarted standby no longer counts an incomplete last record. That must not look like a loss of WAL.
         Some(self.instance.standby().with_partial_record(Position {
             timeline: timeline_at_end,
             lsn,
         }))
+    }
+
+    /// Returns the position of a standby that has left `history`, whichever timeline its WAL receiver is on.
+    fn overrun_position(self, history: &TimelineHistory, status: &StatusRow) -> Option<Position> {
+        let lsn = status.replay?;
+        let entered = self
+            .instance
+            .data_directory()
+            .control_data()
+            .ok()??
+            .file
+            .newest_timeline();
+        let timeline =
+            wal_files::overrun_ancestor(&self.config.data_dir, history, entered, lsn, status.segment_size)?;
+        Some(Position { timeline, lsn })
     }
 }

@@ -10,7 +10,7 @@ use crate::site_safety::two_sites;
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 const ROWS: &str = "SELECT string_agg(name, ',' ORDER BY name) FROM t";
 
@@ -39,8 +39,8 @@ async fn stop_wal_senders(server: SocketAddr, count: usize) -> Result<()> {
     .await
 }
 
-/// Commits a row that only `server` has, and waits until its segment is in the archive.
-async fn archive_local_commit(server: SocketAddr, archive: &Path) -> Result<()> {
+/// Commits a row that only `server` has, and waits until its segment is in the archive. Returns that file.
+async fn archive_local_commit(server: SocketAddr, archive: &Path) -> Result<PathBuf> {
     sql::query(
         server,
         "SET synchronous_commit = local; INSERT INTO t VALUES ('local')",
@@ -52,7 +52,7 @@ async fn archive_local_commit(server: SocketAddr, archive: &Path) -> Result<()> 
             std::fs::metadata(archive.join(&segment))?.len() == 16 << 20,
             "it is incomplete"
         );
-        Ok(())
+        Ok(archive.join(&segment))
     })
     .await
 }
@@ -191,11 +191,10 @@ async fn a_standby_that_cannot_stream_restores_the_running_primarys_wal() -> Res
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_cluster_does_not_restore_it_in_place_of_the_new_timelines_segment() -> Result<()> {
-    let lab = Lab::new()?;
-    let archive = directory(&lab, "archive")?;
-    let (mut east, mut west) = two_sites(&lab, |cluster| {
+/// Returns a source that has failed over, its stopped standby cluster, and the archived segment with discarded WAL.
+async fn source_after_failover(lab: &Lab) -> Result<(Cluster, Cluster, PathBuf)> {
+    let archive = directory(lab, "archive")?;
+    let (mut east, mut west) = two_sites(lab, |cluster| {
         with_shared_archive(cluster, &archive).timing("default")
     })
     .await?;
@@ -217,14 +216,33 @@ async fn a_standby_cluster_does_not_restore_it_in_place_of_the_new_timelines_seg
     );
     std::fs::write(former.data_dir().join("postgresql.conf"), settings)?;
     former.start().await?;
-    archive_local_commit(former.address, &archive).await?;
+    let discarded = archive_local_commit(former.address, &archive).await?;
     wait_for_value(source, HISTORY_IS_ARCHIVED, "t").await?;
     sql::query(source, "INSERT INTO t VALUES ('after')").await?;
+    Ok((east, west, discarded))
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_cluster_does_not_restore_it_in_place_of_the_new_timelines_segment() -> Result<()> {
+    let lab = Lab::new()?;
+    let (_east, mut west, _) = source_after_failover(&lab).await?;
     west.node_mut("n1").start().await?;
-    wait_for_value(standby, ROWS, "after,before").await?;
+    wait_for_value(west.node("n1").pg_address()?, ROWS, "after,before").await?;
     assert_eq!(events(&west, "diverged-wal-kept").await?, Vec::<String>::new());
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_cluster_that_replays_it_from_pg_wal_returns_to_its_idle_source() -> Result<()> {
+    let lab = Lab::new()?;
+    let (_east, mut west, discarded) = source_after_failover(&lab).await?;
+    let node = west.node_mut("n1");
+    // As if it had streamed the segment, and lost power before the replay.
+    let name = discarded.file_name().context("a segment")?;
+    std::fs::rename(&discarded, node.data_dir()?.join("pg_wal").join(name))?;
+    node.start().await?;
+    wait_for_value(node.pg_address()?, ROWS, "before,local").await?;
+    wait_for_value(node.pg_address()?, ROWS, "after,before").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
