@@ -126,10 +126,19 @@ impl World {
                 && lowest_granted_position.is_some()
                 && lowest_granted_position <= furthest_remaining_position
         };
+        // A rule without data IDs would also match a backup that a node has restored since a failover.
+        let has_outdated_names = |quorum: &Quorum| {
+            let primary = quorum.primary.filter(|it| it.data.is_none() && state.level > 0);
+            let mut later_grants = state.history.iter().filter(|record| record.epoch > quorum.epoch);
+            primary.is_some_and(|primary| {
+                later_grants.any(|it| it.holder != primary.node && it.position.is_some())
+            })
+        };
         // Each rule that may have acknowledged commits needs either enough intact members, or proof by WAL position.
         !remaining.is_empty()
             && Quorum::possible(&state.sync).iter().all(|quorum| {
-                quorum.covered_by(&intact_replicas(quorum.epoch)) || is_proved_by_position(quorum.epoch)
+                (quorum.covered_by(&intact_replicas(quorum.epoch)) && !has_outdated_names(quorum))
+                    || is_proved_by_position(quorum.epoch)
             })
     }
 

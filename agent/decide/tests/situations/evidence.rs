@@ -192,6 +192,33 @@ fn grant_position_proves_earlier_commits() {
 }
 
 #[test]
+fn after_a_failover_a_rule_without_data_ids_is_proved_only_by_position() {
+    // The primary has failed before it could replace its rule from feature level 0.
+    let mut state = serving(SyncMode::Quorum);
+    state.apply(&RAISE_TO_LEVEL_1).expect("raise the feature level");
+    let n3 = (N3, with_data(original_data_id(N3), pledged_at(2, 250)));
+    let change = grant(
+        &state,
+        N2,
+        &[(N2, with_data(original_data_id(N2), pledged_at(2, 300))), n3],
+    );
+    commit_grant(&mut state, change);
+    // n2 is lost too, and n1 has restored a backup.
+    let with_n1_at = |lsn| {
+        grant(
+            &state,
+            N1,
+            &[(N1, with_data(REPLACED_DATA, pledged_at(2, lsn))), n3],
+        )
+    };
+    assert_eq!(
+        blocked_checks(&state, &with_n1_at(299)),
+        ["acknowledged-commits-are-kept"]
+    );
+    assert_eq!(blocked_checks(&state, &with_n1_at(300)), NOTHING_BLOCKS);
+}
+
+#[test]
 fn replaced_data_does_not_prove_holder_was_unpromoted() {
     let mut state = cluster_with_data_ids(SyncMode::Quorum);
     let both = [

@@ -136,6 +136,18 @@ impl ClusterState {
             .any(|granted_position| granted_position <= position)
     }
 
+    /// Returns the position at which a node other than `primary` was first granted an epoch after `epoch`, in a grant
+    /// that still counts as proof.
+    pub(super) fn successor_position(&self, epoch: Epoch, primary: NodeId) -> Option<Position> {
+        let later = self
+            .history
+            .iter()
+            .filter(|record| record.epoch > epoch && record.holder != primary);
+        later
+            .filter(|record| !self.discarded_commits_returned(record))
+            .find_map(|record| record.position)
+    }
+
     /// Returns whether `node`, now at `position`, has lost WAL that it had when it received a grant after `epoch`. It
     /// may have confirmed commits of `epoch` in that WAL, so its position no longer proves anything about them.
     pub(super) fn is_behind_its_grant(&self, node: NodeId, position: Position, epoch: Epoch) -> bool {

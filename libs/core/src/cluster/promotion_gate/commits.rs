@@ -41,17 +41,17 @@ pub(super) fn acknowledged_commits_are_kept(state: &ClusterState, change: &Epoch
     if rules.is_empty()
         && let Some(granted_position) = unreached_grant_position(state, change)
     {
-        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.blocked(
-            format!("the cluster had received WAL up to {granted_position}, but no pledged node has it now"),
-            format!(
-                "Start a node that has this WAL, or {}.",
-                accept_loss(state, change.to)
-            ),
-        );
+        return lacks_wal(state, change, granted_position);
     }
     for quorum in Quorum::possible(rules) {
+        if is_proved_by_later_grant(state, change, rules, &quorum) {
+            continue;
+        }
+        if let Some(granted_position) = position_that_replaces_names(state, &quorum) {
+            return lacks_wal(state, change, granted_position);
+        }
         let intact = intact_nodes(state, change, &quorum);
-        if !is_proved_by_later_grant(state, change, rules, &quorum) && !quorum.covered_by(&intact) {
+        if !quorum.covered_by(&intact) {
             // Some commits may be missing. `uncovered` builds the failed check, with a message about this quorum.
             return uncovered(state, &quorum, &intact, change.to);
         }
@@ -60,6 +60,23 @@ pub(super) fn acknowledged_commits_are_kept(state: &ClusterState, change: &Epoch
         "the pledged nodes ({}) overlap every quorum that may have acknowledged a commit",
         node_names(state, pledged(change).into_keys())
     ))
+}
+
+fn lacks_wal(state: &ClusterState, change: &EpochChange, granted_position: Position) -> Reason {
+    check::ACKNOWLEDGED_COMMITS_ARE_KEPT.blocked(
+        format!("the cluster had received WAL up to {granted_position}, but no pledged node has it now"),
+        format!(
+            "Start a node that has this WAL, or {}.",
+            accept_loss(state, change.to)
+        ),
+    )
+}
+
+/// Returns the position of the successor of a primary whose rule identifies nodes only by name. Since that grant, the
+/// agents may have replaced the data of these nodes with a backup, so their names prove nothing.
+fn position_that_replaces_names(state: &ClusterState, quorum: &Quorum) -> Option<Position> {
+    let primary = quorum.primary.filter(|it| it.data.is_none() && state.level > 0)?;
+    state.successor_position(quorum.epoch, primary.node)
 }
 
 /// Returns the position at which the current primary was chosen, if no pledged node has reached it. A promoted standby
