@@ -159,12 +159,18 @@ impl StreamInspector<'_> {
     pub(crate) async fn not_streaming(
         self,
         server: &Server,
-        standby_status: Option<StandbyStatus>,
+        mut standby_status: Option<StandbyStatus>,
     ) -> Option<StreamingDiagnosis> {
         let postmaster = self.instance.process().pid()?;
         // The position from which the standby needs WAL is unknown while the server is starting.
         let needs_wal_from = match server {
-            Server::Standby(standby) => Some(standby.position),
+            Server::Standby(standby) => {
+                // The observation discounts a stream that cannot be replayed.
+                if let Some(status) = &mut standby_status {
+                    status.streams &= standby.receiver.as_ref().is_some_and(|it| it.streaming);
+                }
+                Some(standby.position)
+            }
             Server::Starting { .. } => {
                 self.inspect_startup_process(postmaster).await;
                 None

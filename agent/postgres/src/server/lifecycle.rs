@@ -170,11 +170,12 @@ impl Lifecycle<'_> {
     }
 
     /// Removes what an interrupted promotion or timeline switch has left behind: temporary comments in history files,
-    /// placeholder history files, incomplete segments, and the request for the promotion.
+    /// placeholder history files, incomplete segments, and the request for the promotion. Also resets the archive filter.
     fn remove_timeline_leftovers(self, control: &ControlData) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
         crate::wal::timeline_marks::remove_appended(data_dir, control.file.timeline)?;
         crate::wal::history_files::remove_trailing_placeholders(data_dir, control.file.newest_timeline())?;
+        crate::wal::archive_filter::forget_requests(data_dir)?;
         crate::wal::fork_segments::remove_incomplete(data_dir, control)?;
         // A leftover `promote` file would promote the server, which must start as a standby.
         super::promotion_record::PromotionRecord::remove(data_dir)?;

@@ -16,6 +16,7 @@ mod directory;
 mod disk;
 mod phase;
 mod receiver;
+mod replay_timeline;
 mod server_state;
 mod status;
 mod unchanged;

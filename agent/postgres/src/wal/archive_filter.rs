@@ -12,6 +12,7 @@ use crate::data_directory::durable_file;
 use crate::{PgError, ServerConf, WalFiles};
 use parking_lot::Mutex;
 use pg_formats::TimelineHistory;
+use std::path::Path;
 
 pub(crate) const FILTER_FILE: &str = "pgsql_tmp.pgctl-wal-filter";
 /// Where the script records the latest request for a segment.
@@ -22,6 +23,11 @@ const TIMELINE_DIGITS: usize = 8;
 /// Returns the start of a `restore_command` that reports a rejected segment as missing. A base backup has no filter.
 pub(super) fn filter_command() -> String {
     format!("[ ! -e {FILTER_FILE} ] || /bin/sh {FILTER_FILE} %f || exit 1; ")
+}
+
+/// Shows the filter that the server is starting, and has not chosen its target timeline yet.
+pub(crate) fn forget_requests(data_dir: &Path) -> Result<(), PgError> {
+    durable_file::remove(&data_dir.join(REQUEST_FILE)).map(drop)
 }
 
 /// The segments that a server may restore.
@@ -136,7 +142,6 @@ mod tests {
     use super::*;
     use agent_core::view::Upstream;
     use pg_formats::{Lsn, TimelineId};
-    use std::path::Path;
     use std::process::Command;
 
     const SIZE: u64 = 16 << 20;
@@ -228,6 +233,8 @@ mod tests {
         }
         std::fs::create_dir(dir.join("pg_wal")).unwrap();
         std::fs::write(dir.join("pg_wal/00000002.unreachable"), "").unwrap();
+        assert!(allows_in(dir, "00000002.history"));
+        forget_requests(dir).unwrap();
         assert!(!allows_in(dir, "00000002.history") && allows_in(dir, "00000003.history"));
     }
 

@@ -87,47 +87,6 @@ pub fn timeline_of_end(history: &TimelineHistory, end: Lsn) -> TimelineId {
     ancestor.map_or(history.timeline, |switch| switch.timeline)
 }
 
-/// Returns the ancestor in `history` that a standby has replayed past its fork, if any.
-///
-/// If no later timeline has a file for the segment of the fork, recovery reads the ancestor's to its end, and then
-/// requests the next segment of the new timeline. `entered` is the newest timeline in the control file.
-pub fn overrun_ancestor(
-    data_dir: &Path,
-    history: &TimelineHistory,
-    entered: TimelineId,
-    replay: Lsn,
-    segment_size: u64,
-) -> Option<TimelineId> {
-    let timelines = || {
-        history
-            .switches
-            .iter()
-            .map(|it| it.timeline)
-            .chain([history.timeline])
-    };
-    // The segments of an earlier fork may be in the process of being recycled.
-    let passed = history
-        .switches
-        .iter()
-        .filter(|it| it.timeline >= entered && it.end < replay);
-    passed
-        .map(|it| (it.timeline, it.end))
-        .find_map(|(ancestor, fork)| {
-            let exists = |timeline| {
-                pg_wal_dir(data_dir)
-                    .join(segment_name(timeline, fork, segment_size))
-                    .try_exists()
-                    .ok()
-            };
-            let lacks_successor = || {
-                timelines()
-                    .filter(|it| *it > ancestor)
-                    .all(|it| exists(it) == Some(false))
-            };
-            (exists(ancestor) == Some(true) && lacks_successor()).then_some(ancestor)
-        })
-}
-
 /// Returns the end of the last checkpoint record. After a clean shutdown, that is the end of all WAL.
 pub fn end_of_checkpoint(data_dir: &Path, control: &ControlData) -> Result<Position, PgError> {
     let timeline = control.file.timeline;
@@ -222,30 +181,6 @@ mod tests {
     use std::fs::File;
 
     const MIB_16: u64 = 16 << 20;
-
-    #[test]
-    fn replay_past_a_fork_without_the_new_timelines_segment_is_on_the_ancestor() {
-        let history = TimelineHistory::parse(TimelineId(3), "1\t0/1800000\tx\n2\t0/1900000\tx\n").unwrap();
-        // Each case has the timelines with a file for the forks' segment, the control file's, and the replay LSN.
-        for (files, entered, replay, expected) in [
-            (&[1][..], 1, 0x200_0000, Some(1)),
-            (&[1, 2], 1, 0x200_0000, Some(2)),
-            (&[1], 1, 0x180_0000, None),
-            (&[1, 2], 1, 0x190_0000, None),
-            (&[1, 3], 1, 0x200_0000, None),
-            (&[1], 3, 0x200_0000, None),
-            (&[], 1, 0x200_0000, None),
-        ] {
-            let dir = tempfile::tempdir().unwrap();
-            let pg_wal = pg_wal_dir(dir.path());
-            std::fs::create_dir(&pg_wal).unwrap();
-            for id in files {
-                File::create(pg_wal.join(segment_name(TimelineId(*id), Lsn(MIB_16), MIB_16))).unwrap();
-            }
-            let found = overrun_ancestor(dir.path(), &history, TimelineId(entered), Lsn(replay), MIB_16);
-            assert_eq!(found, expected.map(TimelineId), "{files:?} {entered} {replay:x}");
-        }
-    }
 
     #[test]
     fn names_segments_as_the_server_does() {

@@ -24,6 +24,7 @@ use std::time::Instant;
 pub(crate) struct ObservationCache {
     /// The postmaster that has replayed all WAL that was on disk at its start.
     pub(super) caught_up: AtomicI32,
+    pub(super) replay_timeline: Mutex<Option<(i32, super::replay_timeline::ReplayTimeline)>>,
     pub(super) resets: ResetDetector,
     pub(super) receiver: Mutex<ReceiverSettings>,
     /// The postmaster to which a session has been opened.

@@ -13,14 +13,19 @@ impl Observer<'_> {
     /// Converts `status`. This also reads timeline files, and returns `None` if the disk does not respond.
     pub(super) async fn interpret(self, status: StatusRow) -> Option<Server> {
         let instance = self.instance.clone();
-        self.with_disk_timeout(move || {
-            if status.standby {
-                instance.observer().standby_state(status)
-            } else {
-                instance.observer().primary_state(status)
-            }
-        })
-        .await
+        let mut server = self
+            .with_disk_timeout(move || {
+                if status.standby {
+                    instance.observer().standby_state(status)
+                } else {
+                    instance.observer().primary_state(status)
+                }
+            })
+            .await?;
+        if let Server::Standby(standby) = &mut server {
+            self.verify_replay_timeline(standby).await;
+        }
+        Some(server)
     }
 
     /// A standby whose end of WAL is not known yet counts as replaying. Reporting too low a position could lose an
@@ -98,6 +103,9 @@ impl Observer<'_> {
         if self.memory.caught_up.load(Ordering::SeqCst) != pid {
             return None;
         }
+        if let Some(position) = status.replay.and_then(|replay| self.position_past_fork(replay)) {
+            return Some(position);
+        }
         let lsn = status.receive.max(status.replay)?;
         let data_dir = &self.config.data_dir;
         // Take the newest timeline from the WAL receiver, or else from the WAL files. The control file comes last,
@@ -108,30 +116,15 @@ impl Observer<'_> {
             .or_else(|| Some(self.instance.data_directory().control_data().ok()??.file.timeline))?;
         // The WAL may end on an ancestor of that timeline, which its history shows. A copy that was started on this
         // timeline may lack the history file. All its WAL is then on this timeline.
-        let history = self.instance.wal_files().history(timeline).ok();
-        if let Some(position) = history.as_ref().and_then(|it| self.overrun_position(it, status)) {
-            return Some(position);
-        }
-        let timeline_at_end = history.map_or(timeline, |history| wal_files::timeline_of_end(&history, lsn));
+        let timeline_at_end = self
+            .instance
+            .wal_files()
+            .history(timeline)
+            .map_or(timeline, |history| wal_files::timeline_of_end(&history, lsn));
         // A restarted standby no longer counts an incomplete last record. That must not look like a loss of WAL.
         Some(self.instance.standby().with_partial_record(Position {
             timeline: timeline_at_end,
             lsn,
         }))
-    }
-
-    /// Returns the position of a standby that has left `history`, whichever timeline its WAL receiver is on.
-    fn overrun_position(self, history: &TimelineHistory, status: &StatusRow) -> Option<Position> {
-        let lsn = status.replay?;
-        let entered = self
-            .instance
-            .data_directory()
-            .control_data()
-            .ok()??
-            .file
-            .newest_timeline();
-        let timeline =
-            wal_files::overrun_ancestor(&self.config.data_dir, history, entered, lsn, status.segment_size)?;
-        Some(Position { timeline, lsn })
     }
 }

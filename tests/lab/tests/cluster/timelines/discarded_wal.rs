@@ -10,6 +10,7 @@ use crate::site_safety::two_sites;
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 const ROWS: &str = "SELECT string_agg(name, ',' ORDER BY name) FROM t";
@@ -211,7 +212,9 @@ async fn source_after_failover(lab: &Lab) -> Result<(Cluster, Cluster, PathBuf)>
     east.wait_for_primary(RECOVERY_TIMEOUT).await?;
     assert!(timeline(source).await? > ended);
     let settings = format!(
-        "archive_mode = on\narchive_command = 'cp %p {}/%f'",
+        "max_connections = {}\narchive_mode = on\narchive_command = 'cp %p {}/%f'",
+        // A higher value would restart the standby.
+        sql::value(source, "SHOW max_connections").await?,
         archive.display()
     );
     std::fs::write(former.data_dir().join("postgresql.conf"), settings)?;
@@ -232,17 +235,48 @@ async fn a_standby_cluster_does_not_restore_it_in_place_of_the_new_timelines_seg
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_cluster_that_replays_it_from_pg_wal_returns_to_its_idle_source() -> Result<()> {
-    let lab = Lab::new()?;
-    let (_east, mut west, discarded) = source_after_failover(&lab).await?;
+/// Returns a source that has failed over, and its standby cluster, which has replayed the discarded WAL from `pg_wal`.
+async fn standby_cluster_past_the_fork(lab: &Lab) -> Result<(Cluster, Cluster)> {
+    let (east, mut west, discarded) = source_after_failover(lab).await?;
     let node = west.node_mut("n1");
-    // As if it had streamed the segment, and lost power before the replay.
-    let name = discarded.file_name().context("a segment")?;
-    std::fs::rename(&discarded, node.data_dir()?.join("pg_wal").join(name))?;
+    // As if it had streamed the segment up to its last commit, and lost power before the replay. With the final switch
+    // record, the server would request the next segment, which the source would refuse.
+    let mut wal = std::fs::read(&discarded)?;
+    std::fs::remove_file(&discarded)?;
+    let last_byte = wal.iter().rposition(|byte| *byte != 0).context("a record")?;
+    wal[last_byte] ^= 0xFF;
+    let path = node
+        .data_dir()?
+        .join("pg_wal")
+        .join(discarded.file_name().context("a segment")?);
+    std::fs::write(&path, wal)?;
+    let owner = std::fs::metadata(node.data_dir()?)?;
+    std::os::unix::fs::chown(&path, Some(owner.uid()), Some(owner.gid()))?;
     node.start().await?;
     wait_for_value(node.pg_address()?, ROWS, "before,local").await?;
-    wait_for_value(node.pg_address()?, ROWS, "after,before").await
+    Ok((east, west))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_cluster_that_replays_it_from_pg_wal_returns_to_its_source() -> Result<()> {
+    let lab = Lab::new()?;
+    let (_east, west) = standby_cluster_past_the_fork(&lab).await?;
+    wait_for_value(west.node("n1").pg_address()?, ROWS, "after,before").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_cluster_that_restarts_past_the_fork_returns_to_its_source() -> Result<()> {
+    let lab = Lab::new()?;
+    let (_east, mut west) = standby_cluster_past_the_fork(&lab).await?;
+    let node = west.node_mut("n1");
+    let standby = node.pg_address()?;
+    let has_new_segment = "SELECT written_lsn > receive_start_lsn FROM pg_stat_wal_receiver";
+    wait_for_value(standby, has_new_segment, "t").await?;
+    // This moves the minimum recovery point past the fork.
+    sql::query(standby, "CHECKPOINT").await?;
+    node.power_off()?;
+    node.start().await?;
+    wait_for_value(standby, ROWS, "after,before").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -250,7 +284,10 @@ async fn a_foreign_history_file_stops_neither_the_replay_nor_the_start_of_a_stan
     const COUNT: &str = "SELECT count(*) FROM t";
     let lab = Lab::new()?;
     let archive = directory(&lab, "archive")?;
-    let (east, mut west) = two_sites(&lab, |cluster| with_shared_archive(cluster, &archive)).await?;
+    let (mut east, mut west) = two_sites(&lab, |cluster| {
+        with_shared_archive(cluster, &archive).timing("default")
+    })
+    .await?;
     let (source, standby) = (write_and_archive(&east, 1).await?, west.node("n1").pg_address()?);
     wait_for_value(standby, COUNT, "1").await?;
     sql::query(source, "CHECKPOINT").await?;
@@ -269,5 +306,12 @@ async fn a_foreign_history_file_stops_neither_the_replay_nor_the_start_of_a_stan
     west.node_mut("n1").power_off()?;
     write_and_archive(&east, 3).await?;
     west.node_mut("n1").start().await?;
-    wait_for_value(standby, COUNT, "3").await
+    wait_for_value(standby, COUNT, "3").await?;
+
+    // The source's next timeline skips the foreign one, and only the archive has it.
+    east.node_mut("n1").power_off()?;
+    east.node_mut("n1").start().await?;
+    write_and_archive(&east, 4).await?;
+    assert_eq!(timeline(source).await?, current + 2);
+    wait_for_value(standby, COUNT, "4").await
 }
