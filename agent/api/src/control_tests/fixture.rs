@@ -152,7 +152,11 @@ impl LocalServerControl for FakeServer {
         &self,
         _: agent_core::cluster::SourceSite,
     ) -> BoxFuture<'_, Vec<agent_core::site_handover::RemoteServer>> {
-        Box::pin(async { Vec::new() })
+        let server = agent_core::site_handover::RemoteServer {
+            address: "source:5432".to_owned(),
+            state: agent_core::site_handover::RemoteState::Unreachable,
+        };
+        Box::pin(async { vec![server] })
     }
     fn effective_setting(
         &self,

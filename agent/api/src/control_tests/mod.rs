@@ -9,6 +9,7 @@ mod fence;
 mod fixture;
 mod freshness;
 mod fuzz;
+mod site;
 mod switchover;
 
 use agent_core::cluster::{Command, Settings};

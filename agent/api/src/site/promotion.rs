@@ -5,7 +5,7 @@
 //! compares their WAL positions with `ours`, the position of the node that would be promoted. PostgreSQL's `system_id`
 //! shows whether those servers have copies of the same database.
 
-use super::{POLL, is_streaming, position, receiving_standby};
+use super::{POLL, position, receiving_standby};
 use crate::control_service::ControlService;
 use crate::errors::{conflict, from_propose_error};
 use agent_core::cluster::{ClusterState, Command, SiteCommand, SitePhase, SourceSite, TARGET_MAX_AGE};
@@ -103,9 +103,10 @@ impl LocalSite<'_> {
             .is_some_and(|age| age <= TARGET_MAX_AGE)
     }
 
+    /// Any connected WAL receiver shows that the source is alive, even one whose stream is of no use.
     fn streams_from_other_site(&self) -> bool {
         self.state.creator.is_some_and(|node| self.is_running(node))
-            && receiving_standby(self.state, self.view).is_some_and(is_streaming)
+            && receiving_standby(self.state, self.view).is_some_and(|it| it.receiver.is_some())
     }
 
     /// Lists the data nodes whose WAL position is known.

@@ -134,6 +134,11 @@ pub struct ReceiverRow {
 }
 
 impl ReceiverRow {
+    /// Returns whether it has reached its upstream. Before version 19, it has no row until then.
+    pub fn is_connected(&self) -> bool {
+        self.status.as_deref() != Some("connecting")
+    }
+
     /// Returns whether it is streaming. Recent minor versions also have that status while they poll an upstream that
     /// has less WAL than the standby.
     pub fn is_streaming(&self) -> bool {

@@ -17,8 +17,10 @@ use pg_formats::{Lsn, Position, TimelineId};
 pub(super) enum ReplayTimeline {
     /// The one that its history has at that position.
     Expected(TimelineId),
-    /// An earlier one. That lasts until the server is rewound.
+    /// An earlier one.
     PastItsFork(TimelineId),
+    /// For example, no WAL sender is free. The stream still counts, because a standby without one would be restarted.
+    Unanswered,
 }
 
 impl Observer<'_> {
@@ -34,51 +36,64 @@ impl Observer<'_> {
                 timeline,
                 lsn: replay,
             }),
-            ReplayTimeline::Expected(_) => None,
+            ReplayTimeline::Expected(_) | ReplayTimeline::Unanswered => None,
         }
     }
 
-    /// Corrects the position of a standby that has replayed past a fork. Its stream counts only once that is ruled out.
+    /// Corrects the position of a standby that has replayed past a fork, and discounts its stream.
     pub(super) async fn verify_replay_timeline(self, standby: &mut StandbyView) {
-        let conf = self.instance.conf_state().last_conf();
-        let is_known =
-            !conf.is_some_and(|it| it.standby_cluster) || self.find_replay_timeline(standby).await.is_some();
-        let past_fork = self.position_past_fork(standby.replay);
-        standby.position = past_fork.unwrap_or(standby.position);
-        if let Some(receiver) = &mut standby.receiver {
-            receiver.streaming &= is_known && past_fork.is_none();
+        if self
+            .instance
+            .conf_state()
+            .last_conf()
+            .is_some_and(|it| it.standby_cluster)
+        {
+            self.update_replay_timeline(standby).await;
+        }
+        if let Some(position) = self.position_past_fork(standby.replay) {
+            standby.position = position;
+            if let Some(receiver) = &mut standby.receiver {
+                receiver.streaming = false;
+            }
         }
     }
 
-    /// Asks the server once for each start and each timeline switch.
-    async fn find_replay_timeline(self, standby: &StandbyView) -> Option<ReplayTimeline> {
-        let postmaster = self.instance.process().pid()?;
+    /// Asks the server after each start and each timeline switch, until it has the expected answer.
+    async fn update_replay_timeline(self, standby: &StandbyView) {
+        let Some(postmaster) = self.instance.process().pid() else {
+            return;
+        };
         let (instance, position, replay) = (self.instance.clone(), standby.position, standby.replay);
         let read_history = move || instance.wal_files().history(position.timeline).ok();
-        // Without a history file, the server knows of no fork.
-        let Some(history) = self.with_disk_timeout(read_history).await? else {
-            return Some(ReplayTimeline::Expected(position.timeline));
+        let Some(history) = self.with_disk_timeout(read_history).await else {
+            return;
         };
-        let expected = timeline_of_end(&history, replay);
-        match self.known_replay_timeline() {
-            Some(ReplayTimeline::Expected(timeline)) if timeline != expected => {}
-            None => {}
-            known => return known,
+        // Without a history file, the server knows of no fork.
+        let Some(history) = history else {
+            *self.memory.replay_timeline.lock() = None;
+            return;
+        };
+        let (expected, known) = (timeline_of_end(&history, replay), self.known_replay_timeline());
+        if known == Some(ReplayTimeline::Expected(expected)) {
+            return;
         }
+        let answer = tokio::time::timeout(SERVER_TIMEOUT, Box::pin(self.query_replay_timeline())).await;
+        let timed_out = |_| {
+            Err(WalSenderError::NoResponse(
+                "the server did not respond".to_owned(),
+            ))
+        };
         // Replay may have moved on since `replay` was read, but never to an earlier timeline.
-        let found = match tokio::time::timeout(SERVER_TIMEOUT, Box::pin(self.query_replay_timeline()))
-            .await
-            .ok()?
-        {
-            Ok(timeline) if timeline < expected => ReplayTimeline::PastItsFork(timeline),
-            Ok(_) => ReplayTimeline::Expected(expected),
-            Err(error) => {
-                tracing::debug!(%error, "could not query the timeline of replay");
-                return None;
+        let found = match (answer.unwrap_or_else(timed_out), known) {
+            (Ok(timeline), _) if timeline < expected => ReplayTimeline::PastItsFork(timeline),
+            (Ok(_), _) => ReplayTimeline::Expected(expected),
+            (Err(_), Some(known @ (ReplayTimeline::PastItsFork(_) | ReplayTimeline::Unanswered))) => known,
+            (Err(error), _) => {
+                tracing::warn!(%error, "could not verify which timeline the standby replays; retrying");
+                ReplayTimeline::Unanswered
             }
         };
         *self.memory.replay_timeline.lock() = Some((postmaster, found));
-        Some(found)
     }
 
     async fn query_replay_timeline(self) -> Result<TimelineId, WalSenderError> {

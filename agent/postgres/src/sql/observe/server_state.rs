@@ -41,10 +41,13 @@ impl Observer<'_> {
             replay: status.replay.unwrap_or_default(),
             replay_age_ms: status.replay_age_ms,
             upstream: status.conninfo.as_deref().and_then(parse_upstream),
-            receiver: status.receiver.map(|receiver| Receiver {
-                streaming: receiver.is_streaming(),
-                latest_end: receiver.latest_end.unwrap_or_default(),
-            }),
+            receiver: status
+                .receiver
+                .filter(|it| it.is_connected())
+                .map(|receiver| Receiver {
+                    streaming: receiver.is_streaming(),
+                    latest_end: receiver.latest_end.unwrap_or_default(),
+                }),
             replay_paused: status.paused.unwrap_or(false),
         })
     }
@@ -102,9 +105,6 @@ impl Observer<'_> {
         // `caught_up` is the PID of the last postmaster that has read all of its local WAL.
         if self.memory.caught_up.load(Ordering::SeqCst) != pid {
             return None;
-        }
-        if let Some(position) = status.replay.and_then(|replay| self.position_past_fork(replay)) {
-            return Some(position);
         }
         let lsn = status.receive.max(status.replay)?;
         let data_dir = &self.config.data_dir;

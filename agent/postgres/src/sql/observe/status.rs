@@ -110,6 +110,9 @@ impl Observer<'_> {
         if !status.standby {
             return Err(PgError::unexpected(action, "this server is not in recovery"));
         }
+        if let Some(position) = status.replay.and_then(|replay| self.position_past_fork(replay)) {
+            return Ok(position);
+        }
         let instance = self.instance.clone();
         let position = self
             .with_disk_timeout(move || instance.observer().position_of(&status))
