@@ -28,8 +28,18 @@ impl ReplayMonitor {
     /// Judges the latest observation of `standby`. Blocks, and executes its query on `runtime`.
     ///
     /// # Errors
-    /// Replay is paused or stuck.
+    /// Replay is paused or stuck, or its timeline is unknown.
     pub fn check(&mut self, instance: &Instance, runtime: &Handle, standby: &StandbyView) -> Verdict {
+        self.check_progress(instance, runtime, standby)?;
+        match instance.observer().is_replay_timeline_unknown() {
+            true => Err(Problem::unknown(
+                "the timeline of replay could not be verified, which needs a free WAL sender",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    fn check_progress(&mut self, instance: &Instance, runtime: &Handle, standby: &StandbyView) -> Verdict {
         let backlog = standby.position.lsn.bytes_since(standby.replay);
         self.stall
             .take_if(|(at, _)| *at != standby.replay || backlog == 0 || standby.replay_paused);

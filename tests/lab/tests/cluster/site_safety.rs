@@ -4,11 +4,12 @@
 //! Commands and error IDs call each of the two clusters a site. `east` starts as the source and `west` as its standby
 //! cluster. `site follow` turns a source into a standby cluster, and `site promote` does the reverse.
 
-use crate::cli_helpers::{expect_error_id, json};
+use crate::cli_helpers::{expect_error_id, json, wait_for_problem};
 use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use crate::plain::PlainServer;
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, ClusterBuilder, Lab, sql, wait_until};
+use lab::{Cluster, ClusterBuilder, Lab, binaries, sql, wait_until};
+use nix::sys::signal::Signal;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -246,4 +247,50 @@ async fn a_cluster_does_not_bootstrap_from_the_standby_of_an_external_primary() 
     // The operator declares that the copy is no longer a standby.
     std::fs::remove_file(data.join("standby.signal"))?;
     cluster.wait_for_primary(RECOVERY_TIMEOUT).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_without_a_free_wal_sender_streams_but_is_not_verified() -> Result<()> {
+    let lab = Lab::new()?;
+    let (_east, mut west) = two_sites(&lab, |cluster| cluster).await?;
+    let senders = sql::value(server(&west), "SHOW max_wal_senders").await?;
+    let mut psql = tokio::process::Command::new(binaries::newest_postgres()?.join("psql"));
+    psql.args(["-X", &format!("{} replication=true", conninfo(&west))])
+        .stdin(std::process::Stdio::piped())
+        .kill_on_drop(true);
+    // The agent needs a sender until it has verified the timeline once.
+    wait_until("the agent has observed the stream", RECOVERY_TIMEOUT, || async {
+        let list = west.pgctl_ok(&["list"]).await?;
+        ensure!(list.contains("  streaming  "), "{list}");
+        Ok(())
+    })
+    .await?;
+    let clients = (0..senders.parse::<u32>()?)
+        .map(|_| psql.spawn())
+        .collect::<Result<Vec<_>, _>>()?;
+    wait_for_value(
+        server(&west),
+        "SELECT count(*) FROM pg_stat_replication",
+        &senders,
+    )
+    .await?;
+
+    west.node("n1").signal_agent(Signal::SIGTERM)?;
+    west.node_mut("n1").start().await?;
+    wait_until(
+        "status reports the unknown timeline",
+        RECOVERY_TIMEOUT,
+        || async {
+            let status = json(&west, &["status"]).await?;
+            let problems = status["safety"]["problems"].to_string();
+            ensure!(
+                problems.contains("needs a free WAL sender") && !problems.contains("not-streaming"),
+                "{problems}"
+            );
+            Ok(())
+        },
+    )
+    .await?;
+    drop(clients);
+    wait_for_problem(&west, "takeover-unknown", false).await
 }

@@ -2,7 +2,7 @@
 //!
 //! A server that starts with a later timeline's history reads the old timeline's segment in `pg_wal` to its end, and then
 //! streams the new timeline. No view shows that, but `IDENTIFY_SYSTEM` returns the timeline of the last replayed record.
-//! Only a standby cluster is checked: any other standby gets that history only after its WAL has been compared.
+//! Only a standby cluster is checked: elsewhere, the agent compares a standby's WAL before it gives it an upstream.
 
 use super::SERVER_TIMEOUT;
 use crate::Observer;
@@ -29,6 +29,11 @@ impl Observer<'_> {
         (self.instance.process().pid() == Some(postmaster)).then_some(found)
     }
 
+    /// Returns whether the server had to be asked for its timeline, and has not answered.
+    pub(crate) fn is_replay_timeline_unknown(self) -> bool {
+        self.known_replay_timeline() == Some(ReplayTimeline::Unanswered)
+    }
+
     /// Returns the position of a standby that is known to have replayed past a fork, up to `replay`.
     pub(super) fn position_past_fork(self, replay: Lsn) -> Option<Position> {
         match self.known_replay_timeline()? {
@@ -49,6 +54,9 @@ impl Observer<'_> {
             .is_some_and(|it| it.standby_cluster)
         {
             self.update_replay_timeline(standby).await;
+        } else if self.is_replay_timeline_unknown() {
+            // The cluster has been promoted, so the question no longer arises.
+            *self.memory.replay_timeline.lock() = None;
         }
         if let Some(position) = self.position_past_fork(standby.replay) {
             standby.position = position;

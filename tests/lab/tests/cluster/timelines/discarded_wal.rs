@@ -258,10 +258,18 @@ async fn standby_cluster_past_the_fork(lab: &Lab) -> Result<(Cluster, Cluster)> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_cluster_that_replays_it_from_pg_wal_returns_to_its_source() -> Result<()> {
+async fn a_standby_cluster_that_replays_it_from_pg_wal_is_rewound() -> Result<()> {
     let lab = Lab::new()?;
-    let (_east, west) = standby_cluster_past_the_fork(&lab).await?;
-    wait_for_value(west.node("n1").pg_address()?, ROWS, "after,before").await
+    let (east, west) = standby_cluster_past_the_fork(&lab).await?;
+    // Without the privileges for a rewind, the node would be reinitialized.
+    sql::query(east.node("n1").pg_address()?, "ALTER ROLE site SUPERUSER").await?;
+    wait_for_value(west.node("n1").pg_address()?, ROWS, "after,before").await?;
+    let log = west.node("n1").log_tail(1000);
+    ensure!(
+        log.contains("rewind completed") && !log.contains("set aside"),
+        "{log}"
+    );
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
