@@ -527,6 +527,28 @@ fn node_behind_its_grant_proves_nothing() {
 }
 
 #[test]
+fn a_primarys_return_does_not_vouch_for_a_node_that_has_lost_its_earlier_commits() {
+    let mut state = cluster_with_data_ids(SyncMode::Quorum);
+    // During this change of the rule, n3 alone may have confirmed the commits up to 300.
+    state.sync = vec![
+        with_data_ids(rule(1, N1, 1, &[N2])),
+        with_data_ids(rule(1, N1, 2, &[N2, N3])),
+    ];
+    let pledge = |node, lsn| (node, with_data(original_data_id(node), pledged_at(2, lsn)));
+    let change = grant(&state, N3, &[pledge(N2, 200), pledge(N3, 300)]);
+    commit_grant(&mut state, change);
+    // n3 cannot replay all of its WAL, so n1 gets the next epoch. Then n1 is lost.
+    let change = grant(&state, N1, &[pledge(N1, 300), pledge(N2, 200), pledge(N3, 250)]);
+    commit_grant(&mut state, change);
+    let with_n3_at = |lsn| grant(&state, N3, &[pledge(N2, 200), pledge(N3, lsn)]);
+    assert_eq!(
+        blocked_checks(&state, &with_n3_at(250)),
+        ["acknowledged-commits-are-kept"]
+    );
+    assert_eq!(blocked_checks(&state, &with_n3_at(300)), NOTHING_BLOCKS);
+}
+
+#[test]
 fn only_a_running_primary_on_the_granted_timeline_has_the_live_history() {
     let state = serving(SyncMode::Quorum);
     let timeline_of = |pg: Option<_>| {

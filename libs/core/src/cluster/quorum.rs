@@ -65,11 +65,17 @@ impl Quorum {
     /// that considers itself synchronous, but requires its own `k`. For a moment, a commit may therefore need only the
     /// lower `k`, from the members of both rules. One such mixed quorum is added for each primary with more than one
     /// recorded rule.
+    ///
+    /// What proves a quorum's commits depends on its epoch. So if those rules span several epochs, each earlier epoch
+    /// gets a mixed quorum too.
     #[must_use]
     pub fn possible(recorded: &[SyncRule]) -> Vec<Quorum> {
         let mut quorums: Vec<Quorum> = recorded.iter().map(Quorum::from_rule).collect();
-        for same_primary in recorded.chunk_by(|a, b| a.primary == b.primary) {
-            quorums.extend(Quorum::mixed(same_primary));
+        let by_primary = || recorded.chunk_by(|a, b| a.primary == b.primary);
+        quorums.extend(by_primary().filter_map(Quorum::mixed));
+        for rules in by_primary() {
+            let epoch_starts = (1..rules.len()).filter(|at| rules[at - 1].epoch != rules[*at].epoch);
+            quorums.extend(epoch_starts.filter_map(|start| Quorum::mixed(&rules[..start])));
         }
         quorums
     }
