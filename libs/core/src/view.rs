@@ -240,6 +240,9 @@ pub struct Upstream {
 pub struct Receiver {
     /// Whether it is connected and streaming.
     pub streaming: bool,
+    /// Whether it watches a connection to its upstream, even one that yields no usable WAL. Older agents omit it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub connected: bool,
     /// The upstream's last reported end of WAL.
     pub latest_end: Lsn,
 }

@@ -321,6 +321,7 @@ pub(super) fn standby(node: NodeId, lsn: u64) -> NodeReport {
         replay_age_ms: Some(1_500),
         upstream: None,
         receiver: Some(Receiver {
+            connected: true,
             streaming: true,
             latest_end: Lsn(lsn),
         }),

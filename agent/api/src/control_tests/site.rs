@@ -7,10 +7,11 @@ use agent_core::view::Server;
 use pg_formats::SystemId;
 use proto::control as wire;
 use proto::control::control_server::Control;
-use tonic::{Code, Request};
+use tonic::{Code, Request, Status};
 
-#[tokio::test]
-async fn a_connected_receiver_blocks_the_promotion_although_new_connections_fail() {
+/// Requests the promotion of a cluster whose source cannot be reached, and whose WAL receiver is not streaming. Returns
+/// the refusal, if any.
+async fn promote_with_receiver(connected: bool) -> Result<(), Status> {
     let fixture = control_fixture();
     fixture.consensus.change(|state| {
         state.following = Some(StandbyClusterState {
@@ -22,12 +23,12 @@ async fn a_connected_receiver_blocks_the_promotion_although_new_connections_fail
         state.creator = Some(N2);
         state.system_id = Some(SystemId(1));
     });
-    // Its stream is of no use, for example because it has replayed past a fork.
     let mut report = standby(N2, u64::MAX);
     let Some(Server::Standby(view)) = report.pg.as_mut().map(|pg| &mut pg.server) else {
         panic!("a standby");
     };
-    view.receiver.as_mut().expect("a receiver").streaming = false;
+    let receiver = view.receiver.as_mut().expect("a receiver");
+    (receiver.streaming, receiver.connected) = (false, connected);
     fixture
         .overview
         .reports
@@ -41,6 +42,19 @@ async fn a_connected_receiver_blocks_the_promotion_although_new_connections_fail
         request: "promotion".to_owned(),
         ..Default::default()
     };
-    let reply = fixture.service.direct_site(Request::new(request)).await;
-    assert_rejected(reply, Code::FailedPrecondition, "other-site-serves");
+    fixture.service.direct_site(Request::new(request)).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_connected_receiver_blocks_the_promotion_although_new_connections_fail() {
+    assert_rejected(
+        promote_with_receiver(true).await,
+        Code::FailedPrecondition,
+        "other-site-serves",
+    );
+}
+
+#[tokio::test]
+async fn a_receiver_that_has_outlasted_its_connection_does_not() {
+    promote_with_receiver(false).await.expect("a promotion");
 }

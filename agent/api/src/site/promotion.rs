@@ -106,7 +106,9 @@ impl LocalSite<'_> {
     /// Any connected WAL receiver shows that the source is alive, even one whose stream is of no use.
     fn streams_from_other_site(&self) -> bool {
         self.state.creator.is_some_and(|node| self.is_running(node))
-            && receiving_standby(self.state, self.view).is_some_and(|it| it.receiver.is_some())
+            && receiving_standby(self.state, self.view)
+                .and_then(|it| it.receiver.as_ref())
+                .is_some_and(|it| it.streaming || it.connected)
     }
 
     /// Lists the data nodes whose WAL position is known.

@@ -51,6 +51,7 @@ impl World {
                     .or(server.options.source.as_ref())
                     .cloned(),
                 receiver: (server.receiver.is_some() || server.streams_from_source).then_some(Receiver {
+                    connected: true,
                     streaming: true,
                     latest_end: Lsn(data.position.lsn),
                 }),

@@ -173,6 +173,7 @@ pub fn standby(position: Position, streaming: bool) -> PgObservation {
         replay_age_ms: None,
         upstream: None,
         receiver: streaming.then_some(Receiver {
+            connected: true,
             streaming: true,
             latest_end: position.lsn,
         }),

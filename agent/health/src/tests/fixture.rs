@@ -106,6 +106,7 @@ pub(super) fn standby_view() -> StandbyView {
         replay_age_ms: Some(12),
         upstream: None,
         receiver: Some(Receiver {
+            connected: true,
             streaming: true,
             latest_end: Lsn(0x2000),
         }),

@@ -276,6 +276,7 @@ fn rejects_standby_beyond_requested_lag() {
 fn lag_is_measured_from_highest_known_lsn() {
     let mut behind = standby_view();
     behind.receiver = Some(Receiver {
+        connected: true,
         streaming: true,
         latest_end: Lsn(0x9000),
     });

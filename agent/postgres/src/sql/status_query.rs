@@ -134,9 +134,9 @@ pub struct ReceiverRow {
 }
 
 impl ReceiverRow {
-    /// Returns whether it has reached its upstream. Before version 19, it has no row until then.
+    /// Returns whether it would notice the loss of its upstream. In any other status, it can outlast its connection.
     pub fn is_connected(&self) -> bool {
-        self.status.as_deref() != Some("connecting")
+        self.status.as_deref() == Some("streaming")
     }
 
     /// Returns whether it is streaming. Recent minor versions also have that status while they poll an upstream that
@@ -148,7 +148,7 @@ impl ReceiverRow {
             Some("WalReceiverMain") => true,
             _ => self.has_message == Some(true),
         };
-        self.status.as_deref() == Some("streaming") && has_stream
+        self.is_connected() && has_stream
     }
 }
 
@@ -225,6 +225,8 @@ mod tests {
             ("streaming", false, Some("LibpqwalreceiverReceive"), false),
             ("streaming", false, None, false),
             ("waiting", true, None, false),
+            ("connecting", false, None, false),
+            ("stopping", false, None, false),
         ] {
             let row = ReceiverRow {
                 pid: 1,
@@ -235,6 +237,7 @@ mod tests {
                 timeline: Some(TimelineId(3)),
             };
             assert_eq!(row.is_streaming(), expected, "{row:?}");
+            assert_eq!(row.is_connected(), status == "streaming");
         }
     }
 

@@ -178,6 +178,7 @@ mod tests {
             replay_age_ms: None,
             upstream: None,
             receiver: Some(Receiver {
+                connected: true,
                 streaming: true,
                 latest_end: Lsn(1),
             }),

@@ -326,6 +326,7 @@ mod tests {
             replay_age_ms: Some(4_000),
             upstream: None,
             receiver: Some(Receiver {
+                connected: true,
                 streaming: true,
                 latest_end: position.lsn,
             }),

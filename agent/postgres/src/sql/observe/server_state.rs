@@ -41,13 +41,11 @@ impl Observer<'_> {
             replay: status.replay.unwrap_or_default(),
             replay_age_ms: status.replay_age_ms,
             upstream: status.conninfo.as_deref().and_then(parse_upstream),
-            receiver: status
-                .receiver
-                .filter(|it| it.is_connected())
-                .map(|receiver| Receiver {
-                    streaming: receiver.is_streaming(),
-                    latest_end: receiver.latest_end.unwrap_or_default(),
-                }),
+            receiver: status.receiver.map(|receiver| Receiver {
+                streaming: receiver.is_streaming(),
+                connected: receiver.is_connected(),
+                latest_end: receiver.latest_end.unwrap_or_default(),
+            }),
             replay_paused: status.paused.unwrap_or(false),
         })
     }
