@@ -180,12 +180,14 @@ pub(super) fn position_is_valid(view: &CoordinatorView<'_>, node: NodeId, releas
     if view.state.was_removed(node) {
         return false;
     }
-    let loss_accepted = current_manual_failover(view).is_some_and(|request| request.accept_data_loss);
+    let lossy_request = current_manual_failover(view).filter(|request| request.accept_data_loss);
+    let is_lossy_target = lossy_request.is_some_and(|request| request.to == node);
     // A timeline that no grant reserved comes from a manual promotion. `position_counts` rejects positions from before
     // an in-place restore.
     release.position.is_none_or(|position| {
         view.state.was_granted(position.timeline)
-            && (loss_accepted || view.state.restores.position_counts(node, position))
+            && (lossy_request.is_some() || view.state.restores.position_counts(node, position))
+            && (is_lossy_target || !view.state.lacks_returned_commits(position.timeline))
     })
 }
 

@@ -492,6 +492,83 @@ fn unused_lossy_grant_proves_nothing() {
 }
 
 #[test]
+fn the_timeline_of_a_lossy_grant_does_not_count_once_the_commits_have_returned() {
+    let mut state = cluster_with_data_ids(SyncMode::Quorum);
+    let pledge = |node, timeline, lsn| (node, with_data(original_data_id(node), pledged_at(timeline, lsn)));
+    let lossy = |state: &ClusterState, released| EpochChange {
+        cause: Cause::ManualFailover,
+        may_lose_bytes: Some(200),
+        ..grant(state, N2, released)
+    };
+    let behind = [pledge(N2, 2, 100), pledge(N3, 2, 100)];
+    let change = lossy(&state, &behind);
+    commit_grant(&mut state, change);
+    let abandoned = state.timeline.0;
+    // n2 fails after its promotion, and n1 continues with all of its data. Then n1 fails, and n2 returns.
+    let change = grant(&state, N1, &[pledge(N1, 2, 300), pledge(N3, 2, 100)]);
+    commit_grant(&mut state, change);
+    let returned = [pledge(N2, abandoned, 150), pledge(N3, 2, 100)];
+    assert_eq!(
+        blocked_checks(&state, &grant(&state, N2, &returned)),
+        ["timelines-were-granted"]
+    );
+    let restore = EpochChange {
+        cause: Cause::Restore,
+        ..grant(&state, N2, &returned[..1])
+    };
+    assert!(!blocked_checks(&state, &restore).contains(&"timelines-were-granted".to_owned()));
+    // The operator can accept the loss again, and the timeline then counts.
+    let change = lossy(&state, &returned);
+    commit_grant(&mut state, change);
+    // A recovery raises the timeline without a grant.
+    let mut recovering = state.clone();
+    recovering.timeline.0 += 64;
+    assert!(!recovering.lacks_returned_commits(TimelineId(abandoned)));
+    let followed = [pledge(N2, abandoned, 150), pledge(N3, abandoned, 150)];
+    assert_eq!(
+        blocked_checks(&state, &grant(&state, N3, &followed)),
+        NOTHING_BLOCKS
+    );
+}
+
+#[test]
+fn wal_from_before_the_first_rule_is_proved_only_by_position() {
+    // As after the promotion of a standby cluster, n1 was granted at 100, and its standbys may not have caught up.
+    let mut state = cluster_with_data_ids(SyncMode::Strict);
+    state.promotion = None;
+    let pledge = |node, lsn| (node, with_data(original_data_id(node), pledged_at(1, lsn)));
+    let with_n2_at = |lsn| grant(&state, N2, &[pledge(N2, lsn), pledge(N3, 50)]);
+    assert_eq!(
+        blocked_checks(&state, &with_n2_at(99)),
+        ["acknowledged-commits-are-kept"]
+    );
+    assert_eq!(blocked_checks(&state, &with_n2_at(100)), NOTHING_BLOCKS);
+}
+
+#[test]
+fn a_first_rule_from_an_unused_lossy_grant_needs_the_position_of_the_returned_commits() {
+    let mut state = cluster_with_data_ids(SyncMode::Strict);
+    state.promotion = None;
+    let pledge = |node, lsn| (node, with_data(original_data_id(node), pledged_at(1, lsn)));
+    // n1 is never promoted, so its rule is dropped.
+    let forced = EpochChange {
+        cause: Cause::ManualFailover,
+        may_lose_bytes: Some(50),
+        ..grant(&state, N2, &[pledge(N1, 100), pledge(N2, 50), pledge(N3, 50)])
+    };
+    commit_grant(&mut state, forced);
+    let mut back = grant(&state, N1, &[pledge(N1, 100), pledge(N3, 50)]);
+    back.sync = with_data_ids(rule(3, N1, 1, &[N2, N3]));
+    commit_grant(&mut state, back);
+    let with_n2_at = |lsn| grant(&state, N2, &[pledge(N2, lsn), pledge(N3, 50)]);
+    assert_eq!(
+        blocked_checks(&state, &with_n2_at(50)),
+        ["acknowledged-commits-are-kept"]
+    );
+    assert_eq!(blocked_checks(&state, &with_n2_at(100)), NOTHING_BLOCKS);
+}
+
+#[test]
 fn wal_beyond_fork_does_not_reduce_lag() {
     // n1 was granted epoch 1 at 100 on timeline 1, and writes on timeline 2. `missing_bytes` returns how much of the
     // WAL up to `end` a node at the given position lacks.

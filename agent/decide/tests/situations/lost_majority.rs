@@ -2,7 +2,9 @@
 
 use crate::fixtures::*;
 use agent_core::cluster::recovery::{Options, Plan, Refusal, RepositorySurvey, RepositoryWal, Survey, plan};
-use agent_core::cluster::{ClusterState, Command, FEATURE_LEVEL, Secrets, SyncMode};
+use agent_core::cluster::{
+    Cause, ClusterState, Command, EpochChange, FEATURE_LEVEL, Secrets, SyncMode, promotion_gate,
+};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::WallTime;
 use pg_formats::{Lsn, TimelineId, TimelineSwitch};
@@ -121,6 +123,36 @@ fn the_successor_shares_no_epoch_timeline_or_password_with_the_old_cluster() {
     assert_eq!(state.former_cluster_ids, [survey().state.cluster_id]);
     assert_eq!(state.voters.sets, [nodes(&[SURVIVOR])]);
     assert!(state.was_removed(state.holder.unwrap()) && state.recovers_from(SURVIVOR));
+}
+
+#[test]
+fn the_operator_is_told_to_wait_while_the_survivor_replays() {
+    let mut survey = survey();
+    survey.state.level = FEATURE_LEVEL;
+    let timeline = survey.state.timeline.0;
+    let state = successor(survey);
+    let change = EpochChange {
+        from: state.epoch,
+        to: SURVIVOR,
+        cause: Cause::ManualFailover,
+        why: "a test".to_owned(),
+        released: [(SURVIVOR, pledged_at(timeline, 999))].into(),
+        receipt: None,
+        sync: rule(state.epoch.next().0, SURVIVOR, 0, &[]),
+        may_lose_bytes: None,
+        at: WallTime(0),
+        decided: None,
+    };
+    let checks = promotion_gate::check(&state, &change);
+    let hints: Vec<&str> = checks
+        .iter()
+        .filter(|it| !it.open)
+        .map(|it| it.next.as_str())
+        .collect();
+    assert!(
+        matches!(hints[..], [hint] if hint.starts_with("Wait for replay")),
+        "{hints:?}"
+    );
 }
 
 #[test]

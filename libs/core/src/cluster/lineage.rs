@@ -136,16 +136,37 @@ impl ClusterState {
             .any(|granted_position| granted_position <= position)
     }
 
-    /// Returns the position at which a node other than `primary` was first granted an epoch after `epoch`, in a grant
-    /// that still counts as proof.
-    pub(super) fn successor_position(&self, epoch: Epoch, primary: NodeId) -> Option<Position> {
-        let later = self
-            .history
+    /// Returns whether a node other than `primary` was granted an epoch after `epoch`, at a known position.
+    pub(super) fn had_successor(&self, epoch: Epoch, primary: NodeId) -> bool {
+        self.history
             .iter()
-            .filter(|record| record.epoch > epoch && record.holder != primary);
-        later
-            .filter(|record| !self.discarded_commits_returned(record))
-            .find_map(|record| record.position)
+            .any(|record| record.epoch > epoch && record.holder != primary && record.position.is_some())
+    }
+
+    /// Lists the grants of `timeline` and of its ancestors, latest first.
+    fn ancestry(&self, timeline: TimelineId) -> impl Iterator<Item = &EpochRecord> {
+        let grant_of = |timeline: TimelineId| {
+            let mut grants = self.history.iter();
+            grants.find(|record| record.epoch > self.granted_before && record.timeline == timeline)
+        };
+        std::iter::successors(grant_of(timeline), move |grant| {
+            let parent = grant.position?.timeline;
+            grant_of(parent).filter(|_| parent < grant.timeline)
+        })
+    }
+
+    /// Returns whether `timeline` began with an accepted loss of commits that the cluster's history has regained. A
+    /// position on it ranks above those commits, although it lacks them.
+    #[must_use]
+    pub fn lacks_returned_commits(&self, timeline: TimelineId) -> bool {
+        // During a recovery, no grant has `self.timeline`.
+        let latest = self
+            .history
+            .back()
+            .map_or(self.timeline, |record| record.timeline);
+        let is_in_history = |grant: &EpochRecord| self.ancestry(latest).any(|it| it.epoch == grant.epoch);
+        self.ancestry(timeline)
+            .any(|grant| self.discarded_commits_returned(grant) && !is_in_history(grant))
     }
 
     /// Returns whether `node`, now at `position`, has lost WAL that it had when it received a grant after `epoch`. It
@@ -179,7 +200,7 @@ impl ClusterState {
     /// Returns whether commits that `grant` gave up as lost have come back. That happens if a later lease holder was
     /// still on the earlier timeline, and had more of its WAL. A client may have read those commits, so `grant` proves
     /// nothing.
-    fn discarded_commits_returned(&self, grant: &EpochRecord) -> bool {
+    pub(super) fn discarded_commits_returned(&self, grant: &EpochRecord) -> bool {
         let later = self.history.iter().filter(|record| record.epoch > grant.epoch);
         grant.may_have_lost_bytes.is_some()
             && later.filter_map(|record| record.position).any(|later_position| {

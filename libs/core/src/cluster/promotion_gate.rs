@@ -118,7 +118,7 @@ fn node_names(state: &ClusterState, nodes: impl IntoIterator<Item = NodeId>) -> 
 }
 
 /// Rejects positions on timelines that no grant reserved. A manually promoted server has such a timeline, and its
-/// number cannot be compared with granted ones.
+/// number cannot be compared with granted ones. Neither can that of a lossy grant whose lost commits have returned.
 fn timelines_were_granted(state: &ClusterState, change: &EpochChange) -> Reason {
     let positions = || {
         change
@@ -128,6 +128,19 @@ fn timelines_were_granted(state: &ClusterState, change: &EpochChange) -> Reason 
     };
     if is_first_grant(state) || keeps_same_holder(state, change) {
         return check::TIMELINES_WERE_GRANTED.passed("no WAL positions need to be compared");
+    }
+    let accepts_loss = change.cause == Cause::Restore
+        || (change.cause == Cause::ManualFailover && change.may_lose_bytes.is_some());
+    let abandoned =
+        positions().find(|(_, position)| !accepts_loss && state.lacks_returned_commits(position.timeline));
+    if let Some((node, position)) = abandoned {
+        return check::TIMELINES_WERE_GRANTED.waiting(
+            format!(
+                "node \"{}\" is at {position}, and that timeline lacks commits that have returned since their loss was accepted",
+                state.name_of(node)
+            ),
+            "No action is needed. The node is excluded from promotion and rewound.",
+        );
     }
     match positions().find(|(_, position)| !state.was_granted(position.timeline)) {
         None => check::TIMELINES_WERE_GRANTED.passed("all relevant WAL positions are on granted timelines"),

@@ -15,7 +15,7 @@
 //! `state.level` is the feature level, the protocol version of all agents. At level 0, every node repeats these checks
 //! when it applies the grant, so their results must equal those of the version that supports only level 0.
 
-use super::messages::{accept_loss, uncovered};
+use super::messages::{lacks_wal, uncovered};
 use super::{is_first_grant, keeps_same_holder, node_names};
 use crate::catalog::check;
 use crate::cluster::{
@@ -38,17 +38,12 @@ pub(super) fn acknowledged_commits_are_kept(state: &ClusterState, change: &Epoch
         return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.passed(why);
     }
     let rules = rules_with_possible_commits(state, change);
-    if rules.is_empty()
-        && let Some(granted_position) = unreached_grant_position(state, change)
-    {
-        return lacks_wal(state, change, granted_position);
-    }
     for quorum in Quorum::possible(rules) {
         if is_proved_by_later_grant(state, change, rules, &quorum) {
             continue;
         }
         if let Some(granted_position) = position_that_replaces_names(state, &quorum) {
-            return lacks_wal(state, change, granted_position);
+            return lacks_wal(state, granted_position, change.to);
         }
         let intact = intact_nodes(state, change, &quorum);
         if !quorum.covered_by(&intact) {
@@ -56,38 +51,49 @@ pub(super) fn acknowledged_commits_are_kept(state: &ClusterState, change: &Epoch
             return uncovered(state, &quorum, &intact, change.to);
         }
     }
+    if let Some(granted_position) = unreached_grant_position(state, change, rules) {
+        return lacks_wal(state, granted_position, change.to);
+    }
     check::ACKNOWLEDGED_COMMITS_ARE_KEPT.passed(format!(
         "the pledged nodes ({}) overlap every quorum that may have acknowledged a commit",
         node_names(state, pledged(change).into_keys())
     ))
 }
 
-fn lacks_wal(state: &ClusterState, change: &EpochChange, granted_position: Position) -> Reason {
-    check::ACKNOWLEDGED_COMMITS_ARE_KEPT.blocked(
-        format!("the cluster had received WAL up to {granted_position}, but no pledged node has it now"),
-        format!(
-            "Start a node that has this WAL, or {}.",
-            accept_loss(state, change.to)
-        ),
-    )
-}
-
-/// Returns the position of the successor of a primary whose rule identifies nodes only by name. Since that grant, the
-/// agents may have replaced the data of these nodes with a backup, so their names prove nothing.
+/// Returns the latest grant's position, if the quorum identifies nodes only by name and its primary has had a successor.
+/// The agents may since have replaced the data of these nodes with a backup, so their names prove nothing.
 fn position_that_replaces_names(state: &ClusterState, quorum: &Quorum) -> Option<Position> {
     let primary = quorum.primary.filter(|it| it.data.is_none() && state.level > 0)?;
-    state.successor_position(quorum.epoch, primary.node)
+    let latest = state.history.iter().rev().find_map(|record| record.position);
+    latest.filter(|_| state.had_successor(quorum.epoch, primary.node))
 }
 
-/// Returns the position at which the current primary was chosen, if no pledged node has reached it. A promoted standby
-/// cluster has no rules for the commits that it received, so some node must have reached that position instead.
-fn unreached_grant_position(state: &ClusterState, change: &EpochChange) -> Option<Position> {
+/// Returns the position of the grant with which the `rules` begin, if no pledged node has reached it. No rule covers the
+/// commits before it, such as those that a promoted standby cluster has received.
+fn unreached_grant_position(
+    state: &ClusterState,
+    change: &EpochChange,
+    rules: &[SyncRule],
+) -> Option<Position> {
     if state.level == 0 {
         return None;
     }
-    let granted_position = state.granted_at?;
-    let is_reached = best_position(change).is_some_and(|best| best >= granted_position);
-    (!is_reached).then_some(granted_position)
+    let first_epoch = rules.first().map_or(state.epoch, |rule| rule.epoch);
+    // If the commits that this grant gave up have returned, a later grant has the position that counts.
+    let mut grants = state
+        .history
+        .iter()
+        .skip_while(|record| record.epoch != first_epoch);
+    let granted_position = match rules.is_empty() {
+        true => state.granted_at?,
+        false => {
+            grants
+                .find(|record| !state.discarded_commits_returned(record))?
+                .position?
+        }
+    };
+    let is_reached = |best| best >= granted_position || state.has_all_commits_of(first_epoch, best);
+    (!best_position(change).is_some_and(is_reached)).then_some(granted_position)
 }
 
 /// Returns whether a grant after the quorum's epoch proves that a pledged node has its commits.

@@ -9,13 +9,29 @@ use crate::catalog::check;
 use crate::cluster::{ClusterState, Pledged, Quorum, Replica, SyncMode};
 use crate::ids::NodeId;
 use crate::reason::Reason;
+use pg_formats::Position;
 use units::Size;
 
 /// Returns the advice to promote `to` although commits may be lost.
-pub(super) fn accept_loss(state: &ClusterState, to: NodeId) -> String {
+fn accept_loss(state: &ClusterState, to: NodeId) -> String {
     format!(
         "accept the loss with \"pgctl failover --to {} --accept-data-loss\"",
         state.name_of(to)
+    )
+}
+
+/// Explains that no pledged node has reached `position`.
+pub(super) fn lacks_wal(state: &ClusterState, position: Position, to: NodeId) -> Reason {
+    let accept = accept_loss(state, to);
+    if state.is_recovering() {
+        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.waiting(
+            format!("the recovery needs the WAL up to {position}, and no pledged node has replayed it yet"),
+            format!("Wait for replay. If the server log shows that it cannot continue, {accept}."),
+        );
+    }
+    check::ACKNOWLEDGED_COMMITS_ARE_KEPT.blocked(
+        format!("the cluster had received WAL up to {position}, but no pledged node has it now"),
+        format!("Start a node that has this WAL, or {accept}."),
     )
 }
 
@@ -24,10 +40,7 @@ pub(super) fn accept_loss(state: &ClusterState, to: NodeId) -> String {
 pub(super) fn uncovered(state: &ClusterState, quorum: &Quorum, pledged: &Pledged, to: NodeId) -> Reason {
     let accept = accept_loss(state, to);
     if let Some(position) = state.granted_at.filter(|_| state.is_recovering()) {
-        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.waiting(
-            format!("the recovery needs the WAL up to {position}, and no pledged node has replayed it yet"),
-            format!("Wait for replay. If the server log shows that it cannot continue, {accept}."),
-        );
+        return lacks_wal(state, position, to);
     }
     let replica_names =
         |replicas: Vec<Replica>| node_names(state, replicas.into_iter().map(|replica| replica.node));
