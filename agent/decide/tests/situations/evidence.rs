@@ -8,6 +8,8 @@
 //! `at` and `pledged_at` take a timeline and an LSN. `Release::at(None)` is the reply of a node without a known
 //! position. `rule(epoch, primary, k, members)` makes commits wait for `k` of `members`.
 
+mod accepted_losses;
+
 use crate::fixtures::{
     N1, N2, N3, NOW, at, coordinator_view, down, healthy_holder, node_view, nodes, pledged_at, primary,
     report, round, rule, serving, standby,
@@ -431,107 +433,6 @@ fn level_rises_only_with_simultaneous_support() {
 }
 
 #[test]
-fn an_accepted_loss_is_not_extended_by_the_next_failover() {
-    let mut state = cluster_with_data_ids(SyncMode::Quorum);
-    let released = [
-        (N2, with_data(original_data_id(N2), pledged_at(2, 300))),
-        (N3, with_data(original_data_id(N3), pledged_at(2, 100))),
-    ];
-    let manual = EpochChange {
-        cause: Cause::ManualFailover,
-        may_lose_bytes: Some(0),
-        ..grant(&state, N2, &released)
-    };
-    commit_grant(&mut state, manual);
-    // n2 fails before n3 has followed it. The loss of what n3 lacks was never accepted.
-    let with_n3_at = |lsn| {
-        [
-            (N1, Release::at(None)),
-            (N3, with_data(original_data_id(N3), pledged_at(2, lsn))),
-        ]
-    };
-    assert_eq!(
-        blocked_checks(&state, &grant(&state, N3, &with_n3_at(100))),
-        ["acknowledged-commits-are-kept"]
-    );
-    assert_eq!(
-        blocked_checks(&state, &grant(&state, N3, &with_n3_at(300))),
-        NOTHING_BLOCKS
-    );
-}
-
-#[test]
-fn unused_lossy_grant_proves_nothing() {
-    let mut state = cluster_with_data_ids(SyncMode::Quorum);
-    let behind = [
-        (N2, with_data(original_data_id(N2), pledged_at(2, 100))),
-        (N3, with_data(original_data_id(N3), pledged_at(2, 100))),
-    ];
-    let manual = EpochChange {
-        cause: Cause::ManualFailover,
-        may_lose_bytes: Some(200),
-        ..grant(&state, N2, &behind)
-    };
-    commit_grant(&mut state, manual);
-    // n2 fails before its promotion, and n1 continues with all of its data.
-    let back = [
-        (N1, with_data(original_data_id(N1), pledged_at(2, 300))),
-        (N3, with_data(original_data_id(N3), pledged_at(2, 100))),
-    ];
-    let back = grant(&state, N1, &back);
-    commit_grant(&mut state, back);
-    // n1 fails again. The loss accepted for the unused grant does not allow promoting n3, which is behind.
-    let without_n1 = [
-        (N2, Release::at(None)),
-        (N3, with_data(original_data_id(N3), pledged_at(2, 100))),
-    ];
-    assert_eq!(
-        blocked_checks(&state, &grant(&state, N3, &without_n1)),
-        ["acknowledged-commits-are-kept"]
-    );
-}
-
-#[test]
-fn the_timeline_of_a_lossy_grant_does_not_count_once_the_commits_have_returned() {
-    let mut state = cluster_with_data_ids(SyncMode::Quorum);
-    let pledge = |node, timeline, lsn| (node, with_data(original_data_id(node), pledged_at(timeline, lsn)));
-    let lossy = |state: &ClusterState, released| EpochChange {
-        cause: Cause::ManualFailover,
-        may_lose_bytes: Some(200),
-        ..grant(state, N2, released)
-    };
-    let behind = [pledge(N2, 2, 100), pledge(N3, 2, 100)];
-    let change = lossy(&state, &behind);
-    commit_grant(&mut state, change);
-    let abandoned = state.timeline.0;
-    // n2 fails after its promotion, and n1 continues with all of its data. Then n1 fails, and n2 returns.
-    let change = grant(&state, N1, &[pledge(N1, 2, 300), pledge(N3, 2, 100)]);
-    commit_grant(&mut state, change);
-    let returned = [pledge(N2, abandoned, 150), pledge(N3, 2, 100)];
-    assert_eq!(
-        blocked_checks(&state, &grant(&state, N2, &returned)),
-        ["timelines-were-granted"]
-    );
-    let restore = EpochChange {
-        cause: Cause::Restore,
-        ..grant(&state, N2, &returned[..1])
-    };
-    assert!(!blocked_checks(&state, &restore).contains(&"timelines-were-granted".to_owned()));
-    // The operator can accept the loss again, and the timeline then counts.
-    let change = lossy(&state, &returned);
-    commit_grant(&mut state, change);
-    // A recovery raises the timeline without a grant.
-    let mut recovering = state.clone();
-    recovering.timeline.0 += 64;
-    assert!(!recovering.lacks_returned_commits(TimelineId(abandoned)));
-    let followed = [pledge(N2, abandoned, 150), pledge(N3, abandoned, 150)];
-    assert_eq!(
-        blocked_checks(&state, &grant(&state, N3, &followed)),
-        NOTHING_BLOCKS
-    );
-}
-
-#[test]
 fn wal_from_before_the_first_rule_is_proved_only_by_position() {
     // As after the promotion of a standby cluster, n1 was granted at 100, and its standbys may not have caught up.
     let mut state = cluster_with_data_ids(SyncMode::Strict);
@@ -540,29 +441,6 @@ fn wal_from_before_the_first_rule_is_proved_only_by_position() {
     let with_n2_at = |lsn| grant(&state, N2, &[pledge(N2, lsn), pledge(N3, 50)]);
     assert_eq!(
         blocked_checks(&state, &with_n2_at(99)),
-        ["acknowledged-commits-are-kept"]
-    );
-    assert_eq!(blocked_checks(&state, &with_n2_at(100)), NOTHING_BLOCKS);
-}
-
-#[test]
-fn a_first_rule_from_an_unused_lossy_grant_needs_the_position_of_the_returned_commits() {
-    let mut state = cluster_with_data_ids(SyncMode::Strict);
-    state.promotion = None;
-    let pledge = |node, lsn| (node, with_data(original_data_id(node), pledged_at(1, lsn)));
-    // n1 is never promoted, so its rule is dropped.
-    let forced = EpochChange {
-        cause: Cause::ManualFailover,
-        may_lose_bytes: Some(50),
-        ..grant(&state, N2, &[pledge(N1, 100), pledge(N2, 50), pledge(N3, 50)])
-    };
-    commit_grant(&mut state, forced);
-    let mut back = grant(&state, N1, &[pledge(N1, 100), pledge(N3, 50)]);
-    back.sync = with_data_ids(rule(3, N1, 1, &[N2, N3]));
-    commit_grant(&mut state, back);
-    let with_n2_at = |lsn| grant(&state, N2, &[pledge(N2, lsn), pledge(N3, 50)]);
-    assert_eq!(
-        blocked_checks(&state, &with_n2_at(50)),
         ["acknowledged-commits-are-kept"]
     );
     assert_eq!(blocked_checks(&state, &with_n2_at(100)), NOTHING_BLOCKS);
