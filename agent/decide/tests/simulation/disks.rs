@@ -134,8 +134,20 @@ impl World {
                 later_grants.any(|it| it.holder != primary.node && it.position.is_some())
             })
         };
+        // No rule covers the data with which the first one began.
+        let first_epoch = state.sync.first().map(|rule| rule.epoch);
+        let first_grant = state
+            .history
+            .iter()
+            .find(|record| Some(record.epoch) == first_epoch);
+        let has_initial_data = first_grant.is_none_or(|grant| {
+            state.level == 0
+                || grant.position <= furthest_remaining_position
+                || is_proved_by_position(grant.epoch)
+        });
         // Each rule that may have acknowledged commits needs either enough intact members, or proof by WAL position.
         !remaining.is_empty()
+            && has_initial_data
             && Quorum::possible(&state.sync).iter().all(|quorum| {
                 (quorum.covered_by(&intact_replicas(quorum.epoch)) && !has_outdated_names(quorum))
                     || is_proved_by_position(quorum.epoch)
