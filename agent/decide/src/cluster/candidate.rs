@@ -22,7 +22,7 @@ pub(super) use returning::returning_primary;
 pub(super) use sync_rule::initial_sync_rule;
 
 use super::{CoordinatorView, ReleaseRound};
-use agent_core::cluster::{EpochChange, ManualFailoverRequest, Release, promotion_gate};
+use agent_core::cluster::{EpochChange, ManualFailoverRequest, Release, SyncMode, promotion_gate};
 use agent_core::ids::NodeId;
 use agent_core::view::FenceReceipt;
 use grant::build_grant;
@@ -181,13 +181,14 @@ pub(super) fn position_is_valid(view: &CoordinatorView<'_>, node: NodeId, releas
         return false;
     }
     let lossy_request = current_manual_failover(view).filter(|request| request.accept_data_loss);
-    let is_lossy_target = lossy_request.is_some_and(|request| request.to == node);
+    let may_lose_commits = view.state.settings.sync_mode == SyncMode::Async
+        || lossy_request.is_some_and(|request| request.to == node);
     // A timeline that no grant reserved comes from a manual promotion. `position_counts` rejects positions from before
     // an in-place restore.
     release.position.is_none_or(|position| {
         view.state.was_granted(position.timeline)
             && (lossy_request.is_some() || view.state.restores.position_counts(node, position))
-            && (is_lossy_target || !view.state.lacks_returned_commits(position.timeline))
+            && (may_lose_commits || !view.state.lacks_returned_commits(position.timeline))
     })
 }
 

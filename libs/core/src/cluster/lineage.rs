@@ -159,6 +159,12 @@ impl ClusterState {
     /// position on it ranks above those commits, although it lacks them.
     #[must_use]
     pub fn lacks_returned_commits(&self, timeline: TimelineId) -> bool {
+        self.abandoned_fork(timeline).is_some()
+    }
+
+    /// Returns the position at which such a timeline left the cluster's history.
+    #[must_use]
+    pub fn abandoned_fork(&self, timeline: TimelineId) -> Option<Position> {
         // During a recovery, no grant has `self.timeline`.
         let latest = self
             .history
@@ -166,7 +172,9 @@ impl ClusterState {
             .map_or(self.timeline, |record| record.timeline);
         let is_in_history = |grant: &EpochRecord| self.ancestry(latest).any(|it| it.epoch == grant.epoch);
         self.ancestry(timeline)
-            .any(|grant| self.discarded_commits_returned(grant) && !is_in_history(grant))
+            .filter(|grant| self.discarded_commits_returned(grant) && !is_in_history(grant))
+            .last()?
+            .position
     }
 
     /// Returns whether `node`, now at `position`, has lost WAL that it had when it received a grant after `epoch`. It

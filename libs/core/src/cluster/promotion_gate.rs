@@ -129,11 +129,10 @@ fn timelines_were_granted(state: &ClusterState, change: &EpochChange) -> Reason 
     if is_first_grant(state) || keeps_same_holder(state, change) {
         return check::TIMELINES_WERE_GRANTED.passed("no WAL positions need to be compared");
     }
-    let accepts_loss = change.cause == Cause::Restore
-        || (change.cause == Cause::ManualFailover && change.may_lose_bytes.is_some());
-    let abandoned =
-        positions().find(|(_, position)| !accepts_loss && state.lacks_returned_commits(position.timeline));
-    if let Some((node, position)) = abandoned {
+    let accepts_loss = change.cause == Cause::Restore || accepted_loss(state, change).is_some();
+    let abandoned = positions()
+        .find(|(node, position)| *node == change.to && state.lacks_returned_commits(position.timeline));
+    if let Some((node, position)) = abandoned.filter(|_| !accepts_loss) {
         return check::TIMELINES_WERE_GRANTED.waiting(
             format!(
                 "node \"{}\" is at {position}, and that timeline lacks commits that have returned since their loss was accepted",

@@ -125,3 +125,40 @@ fn a_first_rule_from_an_unused_lossy_grant_needs_the_position_of_the_returned_co
     );
     assert_eq!(blocked_checks(&state, &with_n2_at(100)), NOTHING_BLOCKS);
 }
+
+#[test]
+fn an_asynchronous_failover_to_such_a_timeline_loses_the_returned_commits_within_its_limit() {
+    let mut state = cluster_with_data_ids(SyncMode::Async);
+    let pledge = |node, timeline, lsn| (node, with_data(original_data_id(node), pledged_at(timeline, lsn)));
+    let forced = EpochChange {
+        cause: Cause::ManualFailover,
+        may_lose_bytes: Some(200),
+        ..grant(&state, N3, &[pledge(N2, 2, 100), pledge(N3, 2, 100)])
+    };
+    commit_grant(&mut state, forced);
+    let abandoned = state.timeline.0;
+    let back = grant(&state, N1, &[pledge(N1, 2, 300), pledge(N2, 2, 100)]);
+    commit_grant(&mut state, back);
+    // n1 may not take the next epoch, and n3 lacks 200 bytes of its WAL.
+    state.maintenance.insert(N1);
+    let mut loss_with_limit = |max_lag_bytes| {
+        state.settings.max_lag_bytes = max_lag_bytes;
+        let reports = vec![
+            report(N1, standby(at(2, 300), false)),
+            report(N3, standby(at(abandoned, 150), false)),
+        ];
+        let mut view = coordinator_view(N3, &state, reports);
+        view.memory.round = Some(round(4, &[pledge(N1, 2, 300), pledge(N3, abandoned, 150)]));
+        cluster::decide(&view)
+            .actions
+            .into_iter()
+            .find_map(|action| match action {
+                cluster::ClusterAction::Propose(Command::ChangeEpoch(change)) => {
+                    Some((change.to, change.may_lose_bytes))
+                }
+                _ => None,
+            })
+    };
+    assert_eq!(loss_with_limit(200), Some((N3, Some(200))));
+    assert_eq!(loss_with_limit(199), None);
+}
