@@ -20,6 +20,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+/// How long a proposal may take to reach the log.
+const PROPOSAL_LIFETIME: Duration = Duration::from_secs(5);
+
 /// After this many failed rewinds in one epoch, the node is reinitialized.
 const MAX_REWIND_FAILURES: u32 = 3;
 /// A first commit is usually acknowledged within this time, in which the logins of other nodes would only delay it.
@@ -46,6 +49,8 @@ pub struct NodeMemory {
     /// During a change of the synchronous rule: the new rule, and the LSN of the WAL marker written after every WAL
     /// sender was notified of it.
     pub sync_mark: Option<(SyncRule, Lsn)>,
+    /// Former rules whose `SyncDone` has no change number and may still arrive, each with the time until which it may.
+    pub unnumbered_confirmations: Vec<(SyncRule, MonoTime)>,
     /// When each missing member of the synchronous set last confirmed WAL.
     pub absent_since: BTreeMap<NodeId, MonoTime>,
     /// Tracks which standbys are still confirming WAL.
@@ -244,9 +249,18 @@ impl Memory {
             memory.stopped_by_agent = false;
         }
         // A WAL marker is valid only for the synchronous rule for which it was written.
-        memory
+        let outdated_mark = memory
             .sync_mark
             .take_if(|(rule, _)| Some(&*rule) != state.sync_rule());
+        memory.unnumbered_confirmations.retain(|(_, until)| now < *until);
+        // A rule that waits for no standby is safe to confirm at any time.
+        if let Some((rule, _)) =
+            outdated_mark.filter(|(rule, _)| rule.k > 0 && state.sync_change_number().is_none())
+        {
+            memory
+                .unnumbered_confirmations
+                .push((rule, now.plus(PROPOSAL_LIFETIME)));
+        }
         memory.removed = seen.is_removed;
         memory.stall.track(pg, lease, seen.idle, now);
         // Returns since when a condition has held without interruption, given the `earlier` result.

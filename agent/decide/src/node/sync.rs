@@ -48,6 +48,12 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
         rule: desired,
         wake_at,
     } = desired_rule(view, primary, &responding, current);
+    // Without change numbers, a delayed confirmation of the same rule would complete the new change at once.
+    let mut unconfirmed = view.memory.unnumbered_confirmations.iter();
+    let postponed_until = unconfirmed
+        .rfind(|(rule, _)| *rule == desired)
+        .map(|(_, until)| *until);
+    let wake_at = wake_at.into_iter().chain(postponed_until).min();
     // Step 1: begin a change. One in progress is superseded only if too few of its members respond to complete it.
     // `after` names the rule that is being replaced, and `WallTime(0)` is a placeholder that the caller fills in.
     let cannot_complete = responding
@@ -55,7 +61,10 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
         .filter(|replica| current.lists(**replica))
         .count()
         < current.k as usize;
-    if desired != *current && (!view.state.has_multiple_sync_rules() || cannot_complete) {
+    if desired != *current
+        && postponed_until.is_none()
+        && (!view.state.has_multiple_sync_rules() || cannot_complete)
+    {
         let decision = Decision::execute(
             "change-the-synchronous-set",
             NodeAction::Propose(Command::SyncBegin {

@@ -115,6 +115,19 @@ fn old_rule_is_dropped_after_marker_is_confirmed() {
     assert_decides(&view, "synchronous-set-changed", &["Propose"]);
 }
 
+#[test]
+fn a_rule_does_not_return_while_its_unnumbered_confirmation_may_arrive() {
+    let mut state = serving(SyncMode::Quorum);
+    state.sync = vec![rule(1, N1, 0, &[])];
+    let mut view = serving_primary_view(&state, "", &[(N2, 300)]);
+    assert_decides(&view, "change-the-synchronous-set", &["Propose"]);
+    let until = MonoTime(NOW.0 + 1);
+    view.memory.unnumbered_confirmations = vec![(rule(1, N1, 1, &[N3]), until)];
+    assert_decides(&view, "change-the-synchronous-set", &["Propose"]);
+    view.memory.unnumbered_confirmations = vec![(rule(1, N1, 1, &[N2]), until)];
+    assert_decides(&view, "primary-serves", &[]);
+}
+
 /// `open-the-gate` is the step with which a primary starts to accept writes.
 #[test]
 fn first_commit_precedes_accepting_writes() {
