@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long a proposal may take to reach the log.
-const PROPOSAL_LIFETIME: Duration = Duration::from_secs(5);
+pub const PROPOSAL_LIFETIME: Duration = Duration::from_secs(5);
 
 /// After this many failed rewinds in one epoch, the node is reinitialized.
 const MAX_REWIND_FAILURES: u32 = 3;

@@ -57,7 +57,7 @@ pub use busy::{decide_while_busy, fence_if_unhealthy};
 pub use config_alerts::Effect;
 pub use copy_source::{CopySource, CopySources, FIND_BACKUP_RULE, copy_sources};
 pub use live_history::live_history;
-pub use memory::{DataState, Memory, NodeMemory, Observation, Outcome};
+pub use memory::{DataState, Memory, NodeMemory, Observation, Outcome, PROPOSAL_LIFETIME};
 pub use promotion::{PromotionProgress, PromotionStep, Recovery};
 pub use reinit::REINIT_REQUESTED;
 pub use replay::{ReplayUrgency, replay_urgency};

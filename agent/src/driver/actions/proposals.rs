@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The timeout of one Raft proposal.
-pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+pub const PROPOSAL_TIMEOUT: Duration = agent_decide::node::PROPOSAL_LIFETIME;
 
 /// Proposes `command` repeatedly until it is committed or rejected, or Raft stops.
 pub async fn propose_until_committed(node: &Arc<Node>, command: Command) -> Result<(), ProposeError> {
