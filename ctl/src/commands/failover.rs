@@ -43,7 +43,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         Preflight::of_agents(&ctx.session)
     );
     let risk = risk?;
-    let preflight = with_changes(preflight, &risk);
+    let preflight = with_changes(preflight, &risk, args.accept_data_loss);
     if args.consent.dry_run {
         preflight.print();
         return match ctx.format {
@@ -78,16 +78,24 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
 }
 
 /// Adds the promotion and its losses to the changes that the user confirms.
-fn with_changes(preflight: Preflight, risk: &FailoverRisk) -> Preflight {
-    let commits = (!risk.acknowledged_is_safe).then(|| format!("the commits that node {} lacks", risk.to));
+fn with_changes(preflight: Preflight, risk: &FailoverRisk, accept_data_loss: bool) -> Preflight {
     let slots = risk
         .lost_slots
         .iter()
         .map(|name| format!("logical replication slot {name}"));
     preflight
         .change("promote", format!("node {}", risk.to))
-        .changes("discard", commits)
+        .changes("discard", discarded_commits(risk, accept_data_loss))
         .changes("drop", slots)
+}
+
+/// A safe estimate may rely on WAL that the target has yet to fetch. With an accepted loss, it is promoted even if that
+/// fails.
+fn discarded_commits(risk: &FailoverRisk, accept_data_loss: bool) -> Option<String> {
+    match risk.acknowledged_is_safe {
+        false => Some(format!("the commits that node {} lacks", risk.to)),
+        true => accept_data_loss.then(|| format!("any commits that node {} fails to fetch", risk.to)),
+    }
 }
 
 fn data_loss_not_accepted(target: &str) -> Failure {
@@ -146,6 +154,20 @@ fn describe(risk: &FailoverRisk) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_accepted_loss_is_confirmed_even_if_the_estimate_is_safe() {
+        let safe = FailoverRisk {
+            to: "n3".to_owned(),
+            acknowledged_is_safe: true,
+            ..FailoverRisk::default()
+        };
+        assert_eq!(discarded_commits(&safe, false), None);
+        assert_eq!(
+            discarded_commits(&safe, true).as_deref(),
+            Some("any commits that node n3 fails to fetch")
+        );
+    }
 
     #[test]
     fn describes_risk_in_bytes_and_seconds() {
