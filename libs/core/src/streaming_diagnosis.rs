@@ -35,6 +35,20 @@ pub struct StreamingDiagnosis {
     pub demoted_source_end: Option<Lsn>,
 }
 
+impl StreamingDiagnosis {
+    /// Returns the LSN after which the upstream has discarded the standby's WAL, if it has.
+    #[must_use]
+    pub fn discarded_after(&self) -> Option<Lsn> {
+        // An upstream that never had the timeline may be outdated. Between two standby clusters, nothing is decided.
+        match self.answer {
+            Some(UpstreamAnswer::Diverged { at }) if at > Lsn(0) && self.demoted_source_end.is_none() => {
+                Some(at)
+            }
+            _ => None,
+        }
+    }
+}
+
 /// Returns whether a startup process with this wait event has replayed all WAL that it can find.
 #[must_use]
 pub fn waits_for_wal(wait_event: Option<&str>) -> bool {

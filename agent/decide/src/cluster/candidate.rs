@@ -83,9 +83,15 @@ impl<'a> GrantChoices<'a> {
         self.valid.get(&node).and_then(Release::effective_position)
     }
 
-    /// Returns the grant for `to` in which every valid position counts.
+    /// Returns the grant for `to` in which every valid position counts, except those of other nodes on an abandoned
+    /// timeline. They would be ahead only by their timeline's number.
     fn with_all_nodes(&self, to: NodeId) -> EpochChange {
-        build_grant(self.view, self.round, self.valid.clone(), to, self.why)
+        let mut released = self.valid.clone();
+        for (node, release) in &mut released {
+            let is_abandoned = |position: Position| self.view.state.lacks_returned_commits(position.timeline);
+            release.left_out |= *node != to && release.position.is_some_and(is_abandoned);
+        }
+        build_grant(self.view, self.round, released, to, self.why)
     }
 
     /// Returns the grant for `to` without the nodes ahead of it and without `also_without`, if that passes the gate.
@@ -131,11 +137,12 @@ impl<'a> GrantChoices<'a> {
 
     /// Returns the node with the most WAL. Ties go to `preferred`, and then to the first node in `ranked`.
     fn furthest_node(&self, ranked: &[NodeId], preferred: Option<NodeId>) -> Option<NodeId> {
+        let in_history = |node| Some(self.view.state.position_in_history(self.position(node)?));
         // Of equal elements, `min_by_key` returns the first and `max_by_key` the last.
         ranked
             .iter()
             .copied()
-            .min_by_key(|&node| Reverse((self.position(node), preferred == Some(node))))
+            .min_by_key(|&node| Reverse((in_history(node), preferred == Some(node))))
     }
 
     /// Returns a grant for `to` that passes the gate, if there is one. If the gate does not need the `failed` primary,

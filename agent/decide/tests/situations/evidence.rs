@@ -9,6 +9,7 @@
 //! position. `rule(epoch, primary, k, members)` makes commits wait for `k` of `members`.
 
 mod accepted_losses;
+mod predictions;
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, coordinator_view, down, healthy_holder, node_view, nodes, pledged_at, primary,
@@ -21,7 +22,7 @@ use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::time::{MonoTime, WallTime};
 use agent_decide::cluster::{self, PrimaryWalEstimate};
 use agent_decide::node::{self, NodeAction};
-use pg_formats::{ControlState, TimelineId};
+use pg_formats::{ControlState, Position, TimelineId};
 
 /// Raises the feature level (the protocol version of all agents) to 1, from which rules may list data IDs.
 const RAISE_TO_LEVEL_1: Command = Command::RaiseLevel {
@@ -42,6 +43,14 @@ fn original_data_id(node: NodeId) -> Option<DataId> {
 
 fn with_data(data: Option<DataId>, release: Release) -> Release {
     Release { data, ..release }
+}
+
+/// Returns the reply of a node whose original data directory ends at `position`.
+fn pledge(node: NodeId, position: Position) -> (NodeId, Release) {
+    (
+        node,
+        with_data(original_data_id(node), Release::at(Some(position))),
+    )
 }
 
 fn with_data_ids(rule: SyncRule) -> SyncRule {
@@ -444,6 +453,23 @@ fn wal_from_before_the_first_rule_is_proved_only_by_position() {
         ["acknowledged-commits-are-kept"]
     );
     assert_eq!(blocked_checks(&state, &with_n2_at(100)), NOTHING_BLOCKS);
+}
+
+#[test]
+fn that_wal_is_still_required_once_the_history_has_lost_the_first_grant() {
+    let mut state = cluster_with_data_ids(SyncMode::Strict);
+    state.promotion = None;
+    while state.history[0].epoch == Epoch(1) {
+        let mut again = grant(
+            &state,
+            N1,
+            &[pledge(N1, at(state.timeline.0, 100)), pledge(N2, at(1, 50))],
+        );
+        again.sync = with_data_ids(rule(state.epoch.next().0, N1, 1, &[N2, N3]));
+        commit_grant(&mut state, again);
+    }
+    let behind = grant(&state, N2, &[pledge(N2, at(1, 50)), pledge(N3, at(1, 50))]);
+    assert_eq!(blocked_checks(&state, &behind), ["acknowledged-commits-are-kept"]);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use pg_formats::{Lsn, TimelineId, TimelineSwitch};
 const SURVIVOR: NodeId = NodeId(2);
 
 /// Describes a standby at LSN 1000 of the current timeline.
-fn survey() -> Survey {
+pub fn survey() -> Survey {
     let state = serving(SyncMode::Quorum);
     Survey {
         applied: 10,

@@ -88,6 +88,14 @@ impl RequestContext<'_> {
                 "the standby is at {position}, and may have commits that a restore or an accepted loss has discarded"
             )));
         }
+        // The state has no grants of the source of a standby cluster, so only the upstream can tell.
+        let probe = self.snapshot.probe.as_ref();
+        let fork = probe.and_then(|probe| probe.pg.not_streaming.as_ref()?.discarded_after());
+        if let Some(fork) = fork.filter(|_| state.is_standby_cluster()) {
+            return Err(check::STANDBY_IS_ON_THE_LINE.failed(format!(
+                "the standby is at {position}, but its upstream forked off that timeline at {fork}"
+            )));
+        }
         Ok(())
     }
 

@@ -3,7 +3,8 @@
 use super::fixture::*;
 use super::interruptions::{after_probe, unresponsive};
 use crate::*;
-use agent_core::cluster::{Cause, EpochRecord, RestoredTimeline};
+use agent_core::cluster::{Cause, EpochRecord, RestoredTimeline, SitePhase, SourceSite, StandbyClusterState};
+use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer};
 use agent_core::time::WallTime;
 use agent_core::view::{Server, StandbyView};
 use pg_formats::{Lsn, Position, TimelineId};
@@ -16,7 +17,7 @@ fn on_parent(lsn: u64) -> Position {
     }
 }
 
-fn grant(position: Position, may_have_lost_bytes: Option<u64>) -> EpochRecord {
+pub(super) fn grant(position: Position, may_have_lost_bytes: Option<u64>) -> EpochRecord {
     EpochRecord {
         epoch: Epoch(5),
         holder: N1,
@@ -82,4 +83,47 @@ fn a_standby_with_commits_of_an_accepted_loss_gets_no_readers() {
     // The promotion has failed, and a node with all commits has taken over.
     state.history.extend([grant(on_parent(0x9000), None)]);
     assert_readers_get(200, &state, on_parent(0x9000));
+}
+
+#[test]
+fn a_standby_on_the_timeline_of_a_loss_that_was_undone_gets_no_readers() {
+    let mut state = state();
+    state.history.extend([grant(on_parent(0x500), Some(1))]);
+    assert_readers_get(200, &state, at(0x2000));
+    state.history.extend([EpochRecord {
+        epoch: Epoch(6),
+        timeline: TimelineId(4),
+        ..grant(on_parent(0x9000), None)
+    }]);
+    assert_readers_get(503, &state, at(0x2000));
+}
+
+#[test]
+fn a_standby_cluster_gets_no_readers_once_its_source_is_known_to_have_discarded_its_wal() {
+    let after_answer = |fork, demoted_source_end| {
+        let mut node = snapshot(N3, Server::Standby(standby_view()));
+        Arc::make_mut(&mut node.state).following = Some(StandbyClusterState {
+            site: SourceSite {
+                servers: Vec::new(),
+                user: String::new(),
+                password: String::new().into(),
+                tls: Default::default(),
+                slot: None,
+            },
+            phase: SitePhase::Following,
+            since: WallTime(0),
+        });
+        let probe = node.probe.as_mut().expect("a probe");
+        Arc::make_mut(&mut probe.pg).not_streaming = Some(StreamingDiagnosis {
+            answer: Some(UpstreamAnswer::Diverged { at: Lsn(fork) }),
+            demoted_source_end,
+            ..StreamingDiagnosis::default()
+        });
+        node
+    };
+    for request in ["/replica", "/readiness"] {
+        assert_status(request, &after_answer(0x500, None), 503);
+        assert_status(request, &after_answer(0, None), 200);
+        assert_status(request, &after_answer(0x500, Some(Lsn(0x900))), 200);
+    }
 }

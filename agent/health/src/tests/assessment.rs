@@ -351,8 +351,19 @@ fn an_agent_without_a_majority_says_so_and_names_no_raft_leader() {
 #[test]
 fn a_failover_needs_a_proven_successor() {
     // n3 is never promoted, so everything depends on n2.
-    let cases: [(&str, Change, Outcome); 14] = [
+    let cases: [(&str, Change, Outcome); 15] = [
         ("catches up from n3", |_| {}, Outcome::Survives),
+        (
+            "no standby has the WAL with which the primary began",
+            |it| {
+                let mut granted = it.standby(N2).position;
+                granted.lsn.0 += 1;
+                it.state
+                    .history
+                    .push_back(super::abandoned_history::grant(granted, None));
+            },
+            Outcome::Stops,
+        ),
         (
             "n3 rejects the clients that try it first",
             |it| it.fail(N3, Check::Clients),

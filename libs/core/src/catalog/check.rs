@@ -285,7 +285,7 @@ entries! {
     /// The target is streaming with little lag. Start it, or wait until it catches up.
     TARGET_STREAMS = "target-streams", [WaitForWork, Manual];
     /// The target's WAL is on timelines that the cluster granted. Choose another node. This server was promoted
-    /// manually or has an abandoned timeline, and is rewound once there is a primary.
+    /// manually, and is rewound once there is a primary.
     TIMELINES_WERE_GRANTED = "timelines-were-granted", [Wait(30)];
     /// PostgreSQL and the agent can load their keys and certificates, and the certificates are valid now. Correct the
     /// file, and run `pgctl reload`. This is a [takeover check](monitoring.md#takeover-checks).

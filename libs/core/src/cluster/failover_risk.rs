@@ -1,6 +1,7 @@
 //! Estimates the data loss of a manual failover.
 
-use super::{ClusterState, Pledged, SyncMode};
+use super::commit_proof::{WalEnd, WalEnds};
+use super::{ClusterState, SyncMode};
 use crate::ids::NodeId;
 use crate::streaming_diagnosis::UpstreamAnswer;
 use crate::view::{ClusterView, PgObservation, Server};
@@ -57,9 +58,11 @@ pub fn failover_risk(
     // A standby may have received WAL beyond the primary's last report.
     let primary_position = state
         .data_members()
-        .filter_map(|(node, _)| evidence.position(node))
+        .filter_map(|(node, _)| evidence.current_position(node))
         .max();
+    // Nothing shows where the timeline of a manual promotion has forked.
     let bytes = target_position
+        .filter(|position| state.was_granted(position.timeline))
         .zip(primary_position)
         .and_then(|(position, end)| state.missing_bytes(position, end))
         .filter(|bytes| *bytes > 0 || primary_age.is_some());
@@ -69,6 +72,8 @@ pub fn failover_risk(
         _ if acknowledged_is_safe => Some(Duration::ZERO),
         // The target has all known WAL, so only commits since the primary's last report can be missing.
         Some(0) => primary_age,
+        // The target may have replayed commits that are later than those it lacks.
+        _ if evidence.current_position(target).is_none() => None,
         // Otherwise, the window reaches back at least to the last commit that the target has replayed.
         _ => evidence
             .last_replay_age(target)
@@ -128,6 +133,12 @@ impl Evidence<'_> {
         self.observation(node)?.position()
     }
 
+    /// Returns the position of `node`, unless its WAL has left the cluster's history.
+    fn current_position(&self, node: NodeId) -> Option<Position> {
+        self.position(node)
+            .filter(|position| self.state.is_on_current_history(node, *position))
+    }
+
     /// Returns the age of the primary's report, unless its server is down or has other data by now. Such a report does
     /// not limit the loss.
     fn primary_age(&self) -> Option<Duration> {
@@ -162,20 +173,18 @@ impl Evidence<'_> {
         let stays_down = self.state.pause.is_some() && matches!(self.server(node), Some(Server::Primary(_)));
         // A primary whose port is closed cannot supply its WAL.
         let is_cut_off = self.state.holder == Some(node) && node != target && self.is_unreachable(node);
-        self.has_fresh_report(node) && self.position(node).is_some() && !stays_down && !is_cut_off
+        self.has_fresh_report(node) && self.current_position(node).is_some() && !stays_down && !is_cut_off
     }
 
-    /// Returns whether `target` can reach the most advanced responding node and, for every synchronous rule (`k`
-    /// standbys out of a set), the responding nodes must include one that has each commit.
+    /// Returns whether `target` can reach the most advanced responding node, and that node must have every commit.
     fn keeps_acknowledged_commits(&self, target: NodeId) -> bool {
         let state = self.state;
-        // `Pledged` maps each node that takes part in a failover to the ID of its data directory.
-        let responding: Pledged = state
+        let responding: WalEnds = state
             .data_members()
             .filter(|(node, _)| self.would_take_part(*node, target))
-            .map(|(node, _)| (node, self.observation(node).and_then(|pg| pg.data)))
+            .filter_map(|(node, _)| Some((node, WalEnd::reported(self.observation(node)?)?)))
             .collect();
-        let Some(most_advanced) = responding.keys().filter_map(|node| self.position(*node)).max() else {
+        let Some(most_advanced) = responding.values().map(|end| end.position).max() else {
             return false;
         };
         let target_catches_up = responding.contains_key(&target)
@@ -193,25 +202,7 @@ impl Evidence<'_> {
         if state.settings.sync_mode == SyncMode::Async && !primary_supplies_wal {
             return false;
         }
-        state
-            .sync
-            .iter()
-            .all(|rule| self.has_commits_of(rule, &responding, most_advanced))
-    }
-
-    /// Returns whether the `responding` nodes must have every commit that was acknowledged under `rule`.
-    fn has_commits_of(&self, rule: &super::SyncRule, responding: &Pledged, most_advanced: Position) -> bool {
-        let state = self.state;
-        // Ignore a node that has lost WAL since it was last chosen as primary: its position proves nothing.
-        let mut intact = responding.clone();
-        intact.retain(|node, _| {
-            self.position(*node)
-                .is_some_and(|at| !state.is_behind_its_grant(*node, at, rule.epoch))
-        });
-        // Either enough of the rule's nodes respond, or (from feature level 1) the most advanced node has reached
-        // the position at which a later primary was chosen, which includes all of this rule's commits.
-        rule.quorum().covered_by(&intact)
-            || (state.level > 0 && state.has_all_commits_of(rule.epoch, most_advanced))
+        state.have_every_commit(responding)
     }
 }
 

@@ -8,7 +8,7 @@
 //! timeline its WAL comes from a primary that passed the same check. A later failover can rely on such a node, and
 //! needs neither that lease holder nor its standbys. See "Reusing a grant as proof" in `docs/safety.md`.
 
-use super::{Cause, ClusterState, EpochRecord};
+use super::{ClusterState, EpochRecord};
 use crate::ids::{DataId, Epoch, NodeId};
 use crate::timeline_mark::{TimelineMark, TimelineMarks};
 use pg_formats::{ControlFile, ControlState, Position, TimelineId};
@@ -82,46 +82,36 @@ impl ClusterState {
 
     /// Returns how many bytes of the WAL up to `end` a node at `position` lacks, or `None` if that is unknown.
     ///
-    /// If the node is on an earlier timeline, its WAL counts only up to the next grant's position. It may have received
-    /// more from the old primary, but that WAL is not part of the history.
+    /// The node's WAL counts only up to the fork of the two timelines. It may have received more from an old primary,
+    /// but that WAL is not part of the history.
     #[must_use]
     pub fn missing_bytes(&self, position: Position, end: Position) -> Option<u64> {
-        if position >= end {
+        let (mut own, end) = (self.position_in_history(position), self.position_in_history(end));
+        if own >= end {
             return Some(0);
         }
-        let mut shared_lsn = position.lsn;
-        if position.timeline < end.timeline {
-            // Each grant in between started a new timeline, except a `PledgeRepair`, in which the primary keeps
-            // running.
-            let forks = self.history.iter().filter(|record| {
-                let between = position.timeline < record.timeline && record.timeline <= end.timeline;
-                between && record.cause != Cause::PledgeRepair
-            });
-            let mut found_fork = false;
-            for fork in forks {
-                found_fork = true;
-                shared_lsn = shared_lsn.min(fork.position?.lsn);
-            }
-            if !found_fork {
-                return None;
-            }
+        let mut wanted = end;
+        while own.timeline != wanted.timeline {
+            let later = if own > wanted { &mut own } else { &mut wanted };
+            *later = self.fork_of(later.timeline)?;
         }
-        Some(end.lsn.bytes_since(shared_lsn))
+        Some(end.lsn.bytes_since(own.lsn.min(wanted.lsn)))
+    }
+
+    /// Returns the position on its parent at which `timeline` was granted, if the history has that grant.
+    fn fork_of(&self, timeline: TimelineId) -> Option<Position> {
+        let fork = self.ancestry(timeline).next()?.position;
+        fork.filter(|fork| fork.timeline < timeline)
     }
 
     /// Returns whether the grants prove that the WAL up to `end` includes all WAL up to `position`.
     pub(super) fn is_prefix(&self, position: Position, mut end: Position) -> bool {
         // A timeline includes the position at which it was granted. Follow these back to the timeline of `position`.
         while end.timeline > position.timeline {
-            let mut grants = self
-                .history
-                .iter()
-                .filter(|record| record.epoch > self.granted_before);
-            let grant = grants.find(|record| record.timeline == end.timeline);
-            match grant.and_then(|record| record.position) {
-                Some(fork) if fork.timeline < end.timeline => end = fork,
-                _ => return false,
-            }
+            let Some(fork) = self.fork_of(end.timeline) else {
+                return false;
+            };
+            end = fork;
         }
         end.timeline == position.timeline && position.lsn <= end.lsn
     }
@@ -162,9 +152,24 @@ impl ClusterState {
         self.abandoned_fork(timeline).is_some()
     }
 
-    /// Returns the position at which such a timeline left the cluster's history.
+    /// Returns `position`, or the fork of its timeline if that lacks returned commits. Compare these to find the node
+    /// that keeps the most commits.
     #[must_use]
-    pub fn abandoned_fork(&self, timeline: TimelineId) -> Option<Position> {
+    pub fn position_in_history(&self, position: Position) -> Position {
+        self.abandoned_fork(position.timeline).unwrap_or(position)
+    }
+
+    /// Returns whether `position` says how many of the cluster's commits `node` has. It does not on the timeline of a
+    /// manual promotion, on one that lacks returned commits, or in the data from before an in-place restore.
+    #[must_use]
+    pub fn is_on_current_history(&self, node: NodeId, position: Position) -> bool {
+        self.was_granted(position.timeline)
+            && !self.lacks_returned_commits(position.timeline)
+            && self.restores.position_counts(node, position)
+    }
+
+    /// Returns the position at which a timeline that lacks returned commits left the cluster's history.
+    fn abandoned_fork(&self, timeline: TimelineId) -> Option<Position> {
         // During a recovery, no grant has `self.timeline`.
         let latest = self
             .history
@@ -202,7 +207,9 @@ impl ClusterState {
             }
         }
         let was_left = position.timeline < self.timeline;
-        (was_left && is_loss_accepted && is_past_the_fork) || !self.restores.position_counts(node, position)
+        (was_left && is_loss_accepted && is_past_the_fork)
+            || self.lacks_returned_commits(position.timeline)
+            || !self.restores.position_counts(node, position)
     }
 
     /// Returns whether commits that `grant` gave up as lost have come back. That happens if a later lease holder was

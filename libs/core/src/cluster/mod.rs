@@ -18,6 +18,7 @@ mod apply;
 mod catch_up;
 mod client_admission;
 mod command;
+mod commit_proof;
 mod comparisons;
 mod departure;
 mod events;
@@ -73,6 +74,7 @@ pub use access::{CredentialChange, CredentialRegistry, IssuedCredential};
 pub use catch_up::CatchUp;
 pub use client_admission::{ClientAdmission, OtherCluster};
 pub use command::{Cause, Command, EpochChange, Release, UNKNOWN_LOSS};
+pub use commit_proof::WalEnd;
 pub use comparisons::{
     COMPARE_ROLE, COMPARISON_LEVEL, ComparisonRecord, DataDifference, Rotation, TablePosition,
 };

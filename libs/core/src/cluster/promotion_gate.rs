@@ -24,7 +24,7 @@ use super::{Cause, ClusterState, EpochChange, MemberKind, SitePhase, StonithMode
 use crate::catalog::check;
 use crate::ids::NodeId;
 use crate::reason::Reason;
-use commits::{accepted_loss, acknowledged_commits_are_kept, target_is_furthest};
+use commits::{acknowledged_commits_are_kept, target_is_furthest};
 use restore::{data_is_on_restored_timeline, no_restore_in_progress};
 use std::collections::BTreeSet;
 
@@ -118,30 +118,16 @@ fn node_names(state: &ClusterState, nodes: impl IntoIterator<Item = NodeId>) -> 
 }
 
 /// Rejects positions on timelines that no grant reserved. A manually promoted server has such a timeline, and its
-/// number cannot be compared with granted ones. Neither can that of a lossy grant whose lost commits have returned.
+/// number cannot be compared with granted ones.
 fn timelines_were_granted(state: &ClusterState, change: &EpochChange) -> Reason {
-    let positions = || {
-        change
-            .released
-            .iter()
-            .filter_map(|(node, release)| Some((*node, release.effective_position()?)))
-    };
     if is_first_grant(state) || keeps_same_holder(state, change) {
         return check::TIMELINES_WERE_GRANTED.passed("no WAL positions need to be compared");
     }
-    let accepts_loss = change.cause == Cause::Restore || accepted_loss(state, change).is_some();
-    let abandoned = positions()
-        .find(|(node, position)| *node == change.to && state.lacks_returned_commits(position.timeline));
-    if let Some((node, position)) = abandoned.filter(|_| !accepts_loss) {
-        return check::TIMELINES_WERE_GRANTED.waiting(
-            format!(
-                "node \"{}\" is at {position}, and that timeline lacks commits that have returned since their loss was accepted",
-                state.name_of(node)
-            ),
-            "No action is needed. The node is excluded from promotion and rewound.",
-        );
-    }
-    match positions().find(|(_, position)| !state.was_granted(position.timeline)) {
+    let mut positions = change
+        .released
+        .iter()
+        .filter_map(|(node, release)| Some((*node, release.effective_position()?)));
+    match positions.find(|(_, position)| !state.was_granted(position.timeline)) {
         None => check::TIMELINES_WERE_GRANTED.passed("all relevant WAL positions are on granted timelines"),
         Some((node, position)) => check::TIMELINES_WERE_GRANTED.waiting(
             format!(

@@ -1,9 +1,8 @@
 //! Predicts which node a failover would promote. A primary is stopped or replaced for a fault only if there is one.
 
-use super::{Candidates, Fitness, Pledged, Quorum, SyncMode};
+use super::{Candidates, Fitness, SyncMode, WalEnd};
 use crate::ids::NodeId;
 use crate::view::PgObservation;
-use pg_formats::Position;
 use std::cmp::Reverse;
 use units::Size;
 
@@ -28,7 +27,7 @@ fn describe_lag(bytes: Option<u64>) -> String {
 
 /// A standby whose server is running, and its end of WAL.
 struct RunningStandby<'a> {
-    position: Position,
+    end: WalEnd,
     fitness: Fitness<'a>,
 }
 
@@ -54,13 +53,14 @@ impl Candidates<'_> {
         let best = running
             .iter()
             .filter(|standby| standby.fitness.is_eligible() && self.relieves_primary(&standby.fitness))
+            .filter(|standby| self.has_promotable_wal(standby))
             .max_by_key(|standby| {
                 // In `async` mode, the position determines which commits survive, so it outweighs the rank.
-                let kept_commits = is_async.then_some(standby.position);
+                let kept_commits = is_async.then(|| self.state.position_in_history(standby.end.position));
                 (
                     kept_commits,
                     standby.fitness.rank,
-                    standby.position,
+                    standby.end.position,
                     Reverse(standby.fitness.node),
                 )
             })
@@ -68,7 +68,10 @@ impl Candidates<'_> {
 
         if is_async {
             self.check_lag(best)?;
-        } else if !self.have_acknowledged_commits(&running) {
+        } else if !self
+            .state
+            .have_every_commit(running.iter().map(|it| (it.fitness.node, it.end)))
+        {
             return Err(NoSuccessor::CommitsMayBeMissing);
         }
         Ok(best.fitness.node)
@@ -77,10 +80,19 @@ impl Candidates<'_> {
     fn running_standbys(&self) -> Vec<RunningStandby<'_>> {
         let running = self.standbys().filter(|fitness| fitness.standby.is_some());
         let with_position = running.filter_map(|fitness| {
-            let position = self.observation(fitness.node)?.position()?;
-            Some(RunningStandby { position, fitness })
+            let end = WalEnd::reported(self.observation(fitness.node)?)?;
+            Some(RunningStandby { end, fitness })
         });
         with_position.collect()
+    }
+
+    /// In `async` mode, a timeline that lacks returned commits counts up to its fork.
+    fn has_promotable_wal(&self, standby: &RunningStandby<'_>) -> bool {
+        let position = match self.state.settings.sync_mode {
+            SyncMode::Async => self.state.position_in_history(standby.end.position),
+            SyncMode::Quorum | SyncMode::Strict => standby.end.position,
+        };
+        self.state.is_on_current_history(standby.fitness.node, position)
     }
 
     /// Checks that `standby` is within `max_lag_bytes` of the primary.
@@ -88,32 +100,13 @@ impl Candidates<'_> {
         let primary_end = self
             .primary
             .and_then(PgObservation::position)
-            .unwrap_or(standby.position);
-        match self.state.missing_bytes(standby.position, primary_end) {
+            .unwrap_or(standby.end.position);
+        match self.state.missing_bytes(standby.end.position, primary_end) {
             Some(bytes) if bytes <= self.state.settings.max_lag_bytes => Ok(()),
             bytes => Err(NoSuccessor::Lagging {
                 name: self.state.name_of(standby.fitness.node),
                 bytes,
             }),
         }
-    }
-
-    /// Returns whether the `running` standbys, which would all take part in the failover, overlap each quorum that may
-    /// have acknowledged a commit. They need not if one has reached the position at which a later primary was chosen.
-    fn have_acknowledged_commits(&self, running: &[RunningStandby<'_>]) -> bool {
-        let state = self.state;
-        let nodes = running.iter().map(|standby| standby.fitness.node);
-        let pledging: Pledged = nodes
-            .map(|node| (node, self.observation(node).and_then(|pg| pg.data)))
-            .collect();
-        let is_proved = |quorum: &Quorum| {
-            state.level > 0
-                && running
-                    .iter()
-                    .any(|standby| state.has_all_commits_of(quorum.epoch, standby.position))
-        };
-        Quorum::possible(&state.sync)
-            .iter()
-            .all(|quorum| quorum.covered_by(&pledging) || is_proved(quorum))
     }
 }

@@ -101,14 +101,12 @@ fn permitted_loss(view: &CoordinatorView<'_>, round: &ReleaseRound, change: &Epo
 
 /// Returns how many bytes `to` is behind the old primary's end of WAL, if that end is known.
 fn bytes_behind(view: &CoordinatorView<'_>, round: &ReleaseRound, to: NodeId) -> Option<u64> {
-    // WAL on an abandoned timeline counts only up to its fork.
-    let in_history = |position: Position| view.state.abandoned_fork(position.timeline).unwrap_or(position);
-    let candidate_position = in_history(round.position_of(to)?);
+    let candidate_position = round.position_of(to)?;
     let primary_end = old_primary_end(view, round)?;
     // Another position can exceed `primary_end` only if that is from an epoch that had not started to write.
     let highest_end = other_known_positions(view, round)
         .into_iter()
-        .map(in_history)
+        .map(|position| view.state.position_in_history(position))
         .fold(primary_end, Position::max);
     view.state.missing_bytes(candidate_position, highest_end)
 }

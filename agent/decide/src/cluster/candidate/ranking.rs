@@ -29,6 +29,8 @@ struct Preference {
 struct AsyncPreference {
     is_healthy: bool,
     position: Position,
+    /// An abandoned timeline would bring back the commits that were discarded with it.
+    is_in_history: bool,
     is_standby: bool,
 }
 
@@ -42,7 +44,8 @@ pub(super) fn ranked_nodes(
     let is_async = view.state.settings.sync_mode == SyncMode::Async;
     let round = view.memory.round.as_ref();
     let preferences = released.iter().filter_map(|(&node, release)| {
-        let position = release.effective_position()?;
+        let pledged = release.effective_position()?;
+        let position = view.state.position_in_history(pledged);
         let fitness = candidates.assess(node);
         Some(Preference {
             is_eligible: fitness.is_eligible(),
@@ -50,6 +53,7 @@ pub(super) fn ranked_nodes(
             async_commits: is_async.then_some(AsyncPreference {
                 is_healthy: fitness.is_healthy(),
                 position,
+                is_in_history: position == pledged,
                 is_standby: view.state.holder != Some(node),
             }),
             rank: fitness.rank,

@@ -11,10 +11,11 @@
 
 use super::{Prediction, Remaining};
 use crate::assessment::{Answer, Evidence, Outcome};
-use agent_core::cluster::{Candidates, Pledged, Quorum, Replication, StonithMode, SyncMode};
+use agent_core::cluster::{Candidates, Replication, StonithMode, SyncMode, WalEnd};
 use agent_core::ids::NodeId;
 use agent_core::readiness::Check;
-use agent_core::view::{Server, StandbyView};
+use agent_core::view::{PgObservation, Server, StandbyView};
+use pg_formats::{Lsn, Position};
 
 /// To pledge, a standby writes to its state directory, and disconnects from the primary by reloading its configuration.
 const PLEDGE_CHECKS: [Check; 3] = [Check::StateVolume, Check::Configuration, Check::DataDirectory];
@@ -80,18 +81,23 @@ impl Remaining<'_> {
         ))
     }
 
-    /// Returns whether the remaining data nodes that satisfy `counts` together have every acknowledged commit. This is
-    /// the rule that a real promotion applies: they must cover each quorum that can have confirmed a commit.
+    /// Returns whether the remaining data nodes that satisfy `counts` together have every acknowledged commit. One
+    /// without a position is assumed to have all WAL.
     fn have_every_commit(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let evidence = self.evidence;
         // Below feature level 4, the new primary cannot fetch WAL from another standby.
         let is_source = |node| evidence.state.level >= 4 || evidence.state.is_auto_promotable(node);
         let nodes = self.data_nodes().filter(|node| counts(*node) && is_source(*node));
-        let pledged: Pledged = nodes
-            .map(|node| (node, evidence.pg(node).and_then(|pg| pg.data)))
-            .collect();
-        let quorums = Quorum::possible(&evidence.state.sync);
-        quorums.iter().all(|quorum| quorum.covered_by(&pledged))
+        let all_wal = Position {
+            timeline: evidence.state.timeline,
+            lsn: Lsn(u64::MAX),
+        };
+        evidence.state.have_every_commit(nodes.map(|node| {
+            let pg = evidence.pg(node);
+            let position = pg.and_then(PgObservation::position).unwrap_or(all_wal);
+            let data = pg.and_then(|pg| pg.data);
+            (node, WalEnd { position, data })
+        }))
     }
 
     /// Requires a usable fence device on every node that may coordinate the failover, if STONITH is required.

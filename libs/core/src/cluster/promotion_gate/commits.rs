@@ -1,7 +1,7 @@
 //! The promotion gate's checks that the new primary has every acknowledged commit. See `docs/safety.md`, section 3.
 //!
 //! The proof has two parts: the pledged nodes together have every such commit (`acknowledged_commits_are_kept`), and
-//! none of them has more WAL than the new primary (`target_is_furthest`).
+//! none of them has more WAL than the new primary (`target_is_furthest`). `commit_proof` has the first part's rules.
 //!
 //! | Term | Meaning |
 //! |---|---|
@@ -10,17 +10,15 @@
 //! | pledged | A node that has stopped receiving WAL, and has reported its position in `change.released`. |
 //! | rule | A recorded setting under which commits waited for `k` standbys out of a set. |
 //! | quorum | The nodes that may have acknowledged a commit under the rules of one epoch. |
-//! | covered | The pledged nodes must include one that has each commit of the quorum. |
 //!
 //! `state.level` is the feature level, the protocol version of all agents. At level 0, every node repeats these checks
 //! when it applies the grant, so their results must equal those of the version that supports only level 0.
 
-use super::messages::{lacks_wal, uncovered};
+use super::messages::{lacks_returned_commits, lacks_wal, uncovered};
 use super::{is_first_grant, keeps_same_holder, node_names};
 use crate::catalog::check;
-use crate::cluster::{
-    Cause, ClusterState, EpochChange, Pledged, Quorum, Release, SyncMode, SyncRule, UNKNOWN_LOSS,
-};
+use crate::cluster::commit_proof::{Unproved, WalEnd, WalEnds};
+use crate::cluster::{Cause, ClusterState, EpochChange, Pledged, Release, SyncMode, SyncRule, UNKNOWN_LOSS};
 use crate::ids::NodeId;
 use crate::reason::Reason;
 use crate::sabotage::Rule;
@@ -37,86 +35,29 @@ pub(super) fn acknowledged_commits_are_kept(state: &ClusterState, change: &Epoch
     if let Some(why) = exemption_from_commit_proof(state, change) {
         return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.passed(why);
     }
-    let rules = rules_with_possible_commits(state, change);
-    for quorum in Quorum::possible(rules) {
-        if is_proved_by_later_grant(state, change, rules, &quorum) {
-            continue;
-        }
-        if let Some(granted_position) = position_that_replaces_names(state, &quorum) {
-            return lacks_wal(state, granted_position, change.to);
-        }
-        let intact = intact_nodes(state, change, &quorum);
-        if !quorum.covered_by(&intact) {
-            // Some commits may be missing. `uncovered` builds the failed check, with a message about this quorum.
-            return uncovered(state, &quorum, &intact, change.to);
-        }
+    let target = change.released.get(&change.to);
+    let abandoned = target
+        .and_then(Release::effective_position)
+        .filter(|position| state.level > 0 && state.lacks_returned_commits(position.timeline));
+    if let Some(position) = abandoned {
+        return lacks_returned_commits(state, position, change.to);
     }
-    if let Some(granted_position) = unreached_grant_position(state, change, rules) {
-        return lacks_wal(state, granted_position, change.to);
+    match state.prove_commits(rules_with_possible_commits(state, change), &pledged_ends(change)) {
+        Err(Unproved::Position(position)) => lacks_wal(state, position, change.to),
+        Err(Unproved::Quorum { quorum, intact }) => uncovered(state, &quorum, &intact, change.to),
+        Ok(()) => check::ACKNOWLEDGED_COMMITS_ARE_KEPT.passed(format!(
+            "the pledged nodes ({}) overlap every quorum that may have acknowledged a commit",
+            node_names(state, pledged(change).into_keys())
+        )),
     }
-    check::ACKNOWLEDGED_COMMITS_ARE_KEPT.passed(format!(
-        "the pledged nodes ({}) overlap every quorum that may have acknowledged a commit",
-        node_names(state, pledged(change).into_keys())
-    ))
 }
 
-/// Returns the latest grant's position, if the quorum identifies nodes only by name and its primary has had a successor.
-/// The agents may since have replaced the data of these nodes with a backup, so their names prove nothing.
-fn position_that_replaces_names(state: &ClusterState, quorum: &Quorum) -> Option<Position> {
-    let primary = quorum.primary.filter(|it| it.data.is_none() && state.level > 0)?;
-    let latest = state.history.iter().rev().find_map(|record| record.position);
-    latest.filter(|_| state.had_successor(quorum.epoch, primary.node))
-}
-
-/// Returns the position of the grant with which the `rules` begin, if no pledged node has reached it. No rule covers the
-/// commits before it, such as those that a promoted standby cluster has received.
-fn unreached_grant_position(
-    state: &ClusterState,
-    change: &EpochChange,
-    rules: &[SyncRule],
-) -> Option<Position> {
-    if state.level == 0 {
-        return None;
-    }
-    let first_epoch = rules.first().map_or(state.epoch, |rule| rule.epoch);
-    // If the commits that this grant gave up have returned, a later grant has the position that counts.
-    let mut grants = state
-        .history
-        .iter()
-        .skip_while(|record| record.epoch != first_epoch);
-    let granted_position = match rules.is_empty() {
-        true => state.granted_at?,
-        false => {
-            grants
-                .find(|record| !state.discarded_commits_returned(record))?
-                .position?
-        }
-    };
-    let is_reached = |best| best >= granted_position || state.has_all_commits_of(first_epoch, best);
-    (!best_position(change).is_some_and(is_reached)).then_some(granted_position)
-}
-
-/// Returns whether a grant after the quorum's epoch proves that a pledged node has its commits.
-///
-/// That grant passed this gate, and no commit was acknowledged under an earlier rule since. At feature level 0, its
-/// lease holder itself must have pledged. From level 1, any node that has reached that grant's position will do.
-fn is_proved_by_later_grant(
-    state: &ClusterState,
-    change: &EpochChange,
-    rules: &[SyncRule],
-    quorum: &Quorum,
-) -> bool {
-    if state.level > 0 {
-        return best_position(change).is_some_and(|best| state.has_all_commits_of(quorum.epoch, best));
-    }
-    let pledged_nodes = pledged(change);
-    rules
-        .iter()
-        .any(|later| later.epoch > quorum.epoch && pledged_nodes.contains_key(&later.primary))
-}
-
-fn best_position(change: &EpochChange) -> Option<Position> {
-    most_advanced(change).map(|(position, _)| position)
+fn pledged_ends(change: &EpochChange) -> WalEnds {
+    let ends = change.released.iter().filter_map(|(node, release)| {
+        let (position, data) = (release.effective_position()?, release.data);
+        Some((*node, WalEnd { position, data }))
+    });
+    ends.collect()
 }
 
 /// Returns why this grant need not prove that the pledged nodes have every acknowledged commit, if it need not.
@@ -134,17 +75,6 @@ fn exemption_from_commit_proof(state: &ClusterState, change: &EpochChange) -> Op
         return accepted_loss(state, change);
     };
     Some(why.to_owned())
-}
-
-/// Returns the pledged nodes, without those that have lost WAL since they were granted an epoch after the quorum's.
-/// Their positions prove nothing.
-fn intact_nodes(state: &ClusterState, change: &EpochChange, quorum: &Quorum) -> Pledged {
-    let mut intact = pledged(change);
-    intact.retain(|node, _| {
-        let position = change.released.get(node).and_then(Release::effective_position);
-        state.level == 0 || position.is_some_and(|at| !state.is_behind_its_grant(*node, at, quorum.epoch))
-    });
-    intact
 }
 
 /// Returns why this grant may lose acknowledged commits, or `None` if it must not.

@@ -35,6 +35,18 @@ pub(super) fn lacks_wal(state: &ClusterState, position: Position, to: NodeId) ->
     )
 }
 
+/// Explains that `to`, at `position`, is on the timeline of an accepted loss that has since been undone.
+pub(super) fn lacks_returned_commits(state: &ClusterState, position: Position, to: NodeId) -> Reason {
+    check::ACKNOWLEDGED_COMMITS_ARE_KEPT.blocked(
+        format!(
+            "node \"{}\" is at {position}, and that timeline lacks commits that have returned since their loss was \
+             accepted",
+            state.name_of(to)
+        ),
+        format!("Start a node that has these commits, or {}.", accept_loss(state, to)),
+    )
+}
+
 /// Explains that the `pledged` nodes may lack a commit that was acknowledged by `quorum`. `id` is the ID of the failed
 /// check.
 pub(super) fn uncovered(state: &ClusterState, quorum: &Quorum, pledged: &Pledged, to: NodeId) -> Reason {

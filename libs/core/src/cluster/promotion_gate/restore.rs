@@ -5,7 +5,8 @@
 //! released check ID, `line` means timeline history.
 
 use super::super::{Cause, ClusterState, EpochChange, Release, RestorePhase};
-use super::{accepted_loss, keeps_same_holder};
+use super::commits::accepted_loss;
+use super::keeps_same_holder;
 use crate::catalog::check;
 use crate::reason::Reason;
 

@@ -4,7 +4,7 @@
 
 use super::Plan;
 use super::plan::{repositories, unreadable_repositories};
-use crate::cluster::{ClusterState, Pledged, Quorum, SyncMode};
+use crate::cluster::{ClusterState, SyncMode, WalEnd};
 use std::collections::BTreeMap;
 use units::Size;
 
@@ -12,9 +12,10 @@ impl Plan {
     /// States the possible loss. It has no upper bound, because the majority may have continued alone.
     #[must_use]
     pub fn loss(&self) -> String {
-        let with_data = self.survivors.iter().filter(|(_, it)| it.position.is_ok());
-        let with_data: Pledged = with_data.map(|(node, it)| (*node, it.data)).collect();
-        let quorums = Quorum::possible(&self.state.sync);
+        let ends = self.survivors.iter().filter_map(|(node, survey)| {
+            let (position, data) = (*survey.position.as_ref().ok()?, survey.data);
+            Some((*node, WalEnd { position, data }))
+        });
         let evidence = if self.known_end > self.trusted {
             let bytes = self.state.missing_bytes(self.trusted, self.known_end);
             let size = bytes.map(|bytes| format!(", {} further", Size(bytes)));
@@ -23,7 +24,7 @@ impl Plan {
                 self.known_end,
                 size.unwrap_or_default()
             )
-        } else if !quorums.is_empty() && quorums.iter().all(|quorum| quorum.covered_by(&with_data)) {
+        } else if !self.state.sync.is_empty() && self.state.have_every_commit(ends) {
             "none was acknowledged, unless the lost nodes continued without the survivors".to_owned()
         } else {
             "their number is unknown".to_owned()
@@ -76,7 +77,11 @@ impl Plan {
     fn data_notes(&self) -> Vec<String> {
         let (state, source) = (&self.state, self.state.name_of(self.source));
         let mut notes = Vec::new();
-        if self.trusted != self.position {
+        if state.lacks_returned_commits(self.position.timeline) {
+            notes.push(format!(
+                "node \"{source}\" keeps the WAL of a timeline that the cluster had abandoned"
+            ));
+        } else if self.trusted != self.position {
             notes.push(format!(
                 "node \"{source}\" keeps the WAL that was written after a manual promotion"
             ));

@@ -83,9 +83,11 @@ pub fn plan(mut survivors: Surveys, options: Options) -> Result<Plan, Refusal> {
         trusted,
         fetch_from,
     } = choose_data(&state, &survivors, &granted, options)?;
-    check_repositories(&survivors, trusted, options)?;
+    check_repositories(&state, &survivors, trusted, options)?;
     let record = newer_record(&state, &survivors).cloned();
-    let known_end = known_positions(&state, &survivors).fold(trusted, Position::max);
+    let known_end = known_positions(&state, &survivors)
+        .map(|position| state.position_in_history(position))
+        .fold(trusted, Position::max);
     Ok(Plan {
         record,
         epoch: survivors
@@ -224,7 +226,7 @@ fn trusted_end(
     // Follow the node's timelines, oldest first.
     for end in survey.ends().chain([position]) {
         if granted.contains(&end.timeline) {
-            trusted = trusted.max(Some(end));
+            trusted = trusted.max(Some(state.position_in_history(end)));
         } else if end.timeline > state.timeline {
             // No grant continues a manual promotion's timeline, whatever the next number.
             break;
@@ -288,7 +290,12 @@ fn exclude_ambiguous_data(survivors: &mut Surveys, granted: &BTreeSet<TimelineId
 }
 
 /// Checks that no repository is unreadable or has WAL beyond `reachable`, unless `options` accept that.
-fn check_repositories(survivors: &Surveys, reachable: Position, options: Options) -> Result<(), Refusal> {
+fn check_repositories(
+    state: &ClusterState,
+    survivors: &Surveys,
+    reachable: Position,
+    options: Options,
+) -> Result<(), Refusal> {
     if let Some((name, error)) = unreadable_repositories(survivors).next()
         && !options.ignore_unreadable_repositories
     {
@@ -296,7 +303,7 @@ fn check_repositories(survivors: &Surveys, reachable: Position, options: Options
         return Err(Refusal::RepositoryUnreadable { name, error });
     }
     match repositories(survivors)
-        .filter_map(|(name, it)| Some((it.end?, name)))
+        .filter_map(|(name, it)| Some((state.position_in_history(it.end?), name)))
         .max()
     {
         Some((end, name)) if end > reachable && options.repository_wal == RepositoryWal::All => {
