@@ -48,10 +48,12 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         preflight.print();
         return match ctx.format {
             Format::Json => output::json(&risk),
-            Format::Table => describe(&risk).iter().try_for_each(output::one_line),
+            Format::Table => describe(&risk, args.accept_data_loss)
+                .iter()
+                .try_for_each(output::one_line),
         };
     }
-    for line in describe(&risk) {
+    for line in describe(&risk, args.accept_data_loss) {
         eprintln!("{}", limits::one_line(&line));
     }
     if !risk.acknowledged_is_safe && !args.accept_data_loss {
@@ -110,7 +112,7 @@ fn data_loss_not_accepted(target: &str) -> Failure {
 
 /// Describes the WAL positions of the target and the primary, and how much data the failover may lose.
 /// `acknowledged_is_safe` means that no acknowledged commit would be lost.
-fn describe(risk: &FailoverRisk) -> Vec<String> {
+fn describe(risk: &FailoverRisk, accept_data_loss: bool) -> Vec<String> {
     let age = |ms: Option<u64>| {
         ms.map_or_else(
             || "no report received".to_owned(),
@@ -129,7 +131,12 @@ fn describe(risk: &FailoverRisk) -> Vec<String> {
             _ => "primary: end of WAL unknown".to_owned(),
         },
     ];
-    lines.push(if risk.acknowledged_is_safe {
+    lines.push(if risk.acknowledged_is_safe && accept_data_loss {
+        format!(
+            "at risk: no acknowledged commits, unless node {} fails to fetch them",
+            risk.to
+        )
+    } else if risk.acknowledged_is_safe {
         "at risk: no acknowledged commits".to_owned()
     } else {
         format!(
@@ -162,6 +169,7 @@ mod tests {
             acknowledged_is_safe: true,
             ..FailoverRisk::default()
         };
+        assert!(describe(&safe, true)[2].ends_with("unless node n3 fails to fetch them"));
         assert_eq!(discarded_commits(&safe, false), None);
         assert_eq!(
             discarded_commits(&safe, true).as_deref(),
@@ -179,7 +187,7 @@ mod tests {
             ..FailoverRisk::default()
         };
         assert_eq!(
-            describe(&risk)[2],
+            describe(&risk, false)[2],
             "at risk: 4.0 kB of WAL, commits of at most the last 2.5 s"
         );
         let unknown = FailoverRisk {
@@ -187,11 +195,11 @@ mod tests {
             span_at_risk_ms: None,
             ..risk.clone()
         };
-        assert!(describe(&unknown)[2].contains("an unknown amount"));
+        assert!(describe(&unknown, false)[2].contains("an unknown amount"));
         let safe = FailoverRisk {
             acknowledged_is_safe: true,
             ..risk
         };
-        assert_eq!(describe(&safe)[2], "at risk: no acknowledged commits");
+        assert_eq!(describe(&safe, false)[2], "at risk: no acknowledged commits");
     }
 }
