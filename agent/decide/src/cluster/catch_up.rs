@@ -262,12 +262,7 @@ fn possible_requests(view: &CoordinatorView<'_>, round: &ReleaseRound) -> Vec<Ca
         .filter_map(|(node, release)| Some((*node, release.position?)))
         .collect();
     // The failed primary is the least reliable among equally advanced sources.
-    pledged.sort_by_key(|(node, position)| {
-        (
-            Reverse(state.position_in_history(*position)),
-            state.holder == Some(*node),
-        )
-    });
+    pledged.sort_by_key(|(node, position)| (Reverse(*position), state.holder == Some(*node)));
     let is_candidate = |node: NodeId| match (&state.manual_failover, &state.switchover) {
         (Some(manual), _) => manual.to == node,
         (None, Some(switchover)) if switchover.to == node => true,
@@ -276,12 +271,9 @@ fn possible_requests(view: &CoordinatorView<'_>, round: &ReleaseRound) -> Vec<Ca
     let certified = |node: NodeId| view.fresh_report(node)?.pg.as_ref()?.certified;
     let mut requests = Vec::new();
     for &(source, end) in &pledged {
-        // The WAL of an abandoned timeline is of use only up to its fork.
-        let gains_wal =
-            |position| position < state.position_in_history(end) && state.can_catch_up(position, end);
         let targets = pledged
             .iter()
-            .filter(|(node, position)| is_candidate(*node) && gains_wal(*position));
+            .filter(|(node, position)| is_candidate(*node) && state.can_catch_up(*position, end));
         requests.extend(targets.map(|&(target, _)| CatchUp {
             target,
             source,

@@ -127,9 +127,13 @@ impl ClusterState {
             )
     }
 
-    /// Returns whether a standby at `position` is behind `end`, and can reach it by streaming.
+    /// Returns whether a standby at `position` is behind `end`, and can reach it by streaming. It must not follow
+    /// an abandoned timeline, because that would bring back discarded commits.
     #[must_use]
     pub fn can_catch_up(&self, position: Position, end: Position) -> bool {
-        self.supports_catch_up() && position < end && self.is_prefix(position, end)
+        self.supports_catch_up()
+            && position < end
+            && self.is_prefix(position, end)
+            && !self.lacks_returned_commits(end.timeline)
     }
 }

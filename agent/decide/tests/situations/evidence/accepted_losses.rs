@@ -223,6 +223,7 @@ fn a_standby_does_not_catch_up_with_such_a_timeline_instead_of_the_returned_comm
         _ => None,
     });
     assert_eq!(source, Some(N1), "{actions:?}");
+    assert!(!state.can_catch_up(at(2, 50), at(ABANDONED, 900)));
 }
 
 #[test]
@@ -232,6 +233,16 @@ fn the_fork_of_such_a_timeline_limits_only_the_wal_of_its_own_nodes() {
     assert_eq!(state.missing_bytes(at(2, 280), end), Some(220));
     assert_eq!(state.missing_bytes(at(ABANDONED, 280), end), Some(400));
     assert_eq!(state.missing_bytes(at(ABANDONED, 900), at(2, 300)), Some(200));
+}
+
+#[test]
+fn the_loss_is_unknown_on_a_timeline_whose_fork_no_grant_describes() {
+    let mut state = cluster_with_data_ids(SyncMode::Async);
+    // As after a site promotion, the first grant follows a timeline switch of the source.
+    state.history[0].timeline = TimelineId(3);
+    state.history[0].position = Some(at(2, 100));
+    assert_eq!(state.missing_bytes(at(2, 90), at(3, 100)), Some(10));
+    assert_eq!(state.missing_bytes(at(1, 90), at(3, 100)), None);
 }
 
 #[test]
