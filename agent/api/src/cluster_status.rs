@@ -246,9 +246,13 @@ impl StatusInputs<'_> {
         if let Some(upstream) = &standby.upstream {
             status.upstream = format!("{}:{}", upstream.host, upstream.port);
         }
-        // The lag needs two current positions.
+        // The lag needs two current positions in the same history.
+        let diagnosis = pg.not_streaming.as_ref();
+        let has_discarded_wal = self.state.has_abandoned_history(node, standby.position)
+            || diagnosis.is_some_and(|it| it.discarded_after().is_some());
         if let Some(primary_wal_end) = self.primary_wal_end()
             && !self.evidence.is_silent(node)
+            && !has_discarded_wal
         {
             status.lag_bytes = Some(primary_wal_end.bytes_since(standby.position.lsn));
             status.replay_lag_bytes = Some(primary_wal_end.bytes_since(standby.replay));

@@ -1,6 +1,7 @@
 //! State retained from earlier probes, which lets the health checks tolerate a slow probe or a change of primary.
 
 use super::HealthSnapshot;
+use super::source_fork::source_fork;
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
 use agent_core::view::Server;
@@ -17,6 +18,8 @@ pub struct LastKnown {
     pub(super) disconnected: bool,
     /// The end of WAL in the latest response, if that came from a standby.
     pub(super) standby_position: Option<Position>,
+    /// In a standby cluster, where the source was last found to have left a timeline.
+    pub(super) source_fork: Option<Position>,
 }
 
 /// The latest probe that showed a streaming standby.
@@ -44,6 +47,7 @@ impl LastKnown {
             Server::Standby(standby) => LastKnown {
                 read_only: false,
                 standby_position: Some(standby.position),
+                source_fork: source_fork(snapshot),
                 disconnected: !standby
                     .receiver
                     .as_ref()

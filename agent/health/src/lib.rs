@@ -21,6 +21,7 @@ mod patroni_metrics;
 mod prometheus;
 mod query;
 mod request_context;
+mod source_fork;
 
 #[cfg(test)]
 mod tests;

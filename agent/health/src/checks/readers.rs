@@ -13,6 +13,7 @@ use super::Check;
 use crate::Query;
 use crate::last_known::Streaming;
 use crate::request_context::RequestContext;
+use crate::source_fork::source_fork;
 use agent_core::catalog::{check, route};
 use agent_core::view::{Server, StandbyView};
 use pg_formats::Position;
@@ -88,12 +89,11 @@ impl RequestContext<'_> {
                 "the standby is at {position}, and may have commits that a restore or an accepted loss has discarded"
             )));
         }
-        // The state has no grants of the source of a standby cluster, so only the upstream can tell.
-        let probe = self.snapshot.probe.as_ref();
-        let fork = probe.and_then(|probe| probe.pg.not_streaming.as_ref()?.discarded_after());
-        if let Some(fork) = fork.filter(|_| state.is_standby_cluster()) {
+        let is_past = |fork: &Position| fork.timeline == position.timeline && fork.lsn < position.lsn;
+        if let Some(fork) = source_fork(self.snapshot).filter(is_past) {
             return Err(check::STANDBY_IS_ON_THE_LINE.failed(format!(
-                "the standby is at {position}, but its upstream forked off that timeline at {fork}"
+                "the standby is at {position}, but the source cluster left that timeline at {}",
+                fork.lsn
             )));
         }
         Ok(())

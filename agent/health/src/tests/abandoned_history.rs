@@ -6,7 +6,7 @@ use crate::*;
 use agent_core::cluster::{Cause, EpochRecord, RestoredTimeline, SitePhase, SourceSite, StandbyClusterState};
 use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer};
 use agent_core::time::WallTime;
-use agent_core::view::{Server, StandbyView};
+use agent_core::view::{Server, StandbyView, Upstream};
 use pg_formats::{Lsn, Position, TimelineId};
 
 /// Returns a position on the parent of the cluster's timeline.
@@ -99,31 +99,108 @@ fn a_standby_on_the_timeline_of_a_loss_that_was_undone_gets_no_readers() {
 }
 
 #[test]
-fn a_standby_cluster_gets_no_readers_once_its_source_is_known_to_have_discarded_its_wal() {
-    let after_answer = |fork, demoted_source_end| {
-        let mut node = snapshot(N3, Server::Standby(standby_view()));
-        Arc::make_mut(&mut node.state).following = Some(StandbyClusterState {
-            site: SourceSite {
-                servers: Vec::new(),
-                user: String::new(),
-                password: String::new().into(),
-                tls: Default::default(),
-                slot: None,
-            },
-            phase: SitePhase::Following,
-            since: WallTime(0),
+fn a_standby_on_a_timeline_that_an_accepted_loss_has_skipped_gets_no_readers() {
+    let mut state = state();
+    state.history.extend([grant(on_parent(0x500), None)]);
+    let mut with_next_grant = |position, may_have_lost_bytes| {
+        state.history.truncate(1);
+        state.history.push_back(EpochRecord {
+            epoch: Epoch(6),
+            timeline: TimelineId(4),
+            ..grant(position, may_have_lost_bytes)
         });
+        state.clone()
+    };
+    assert_readers_get(503, &with_next_grant(on_parent(0x400), Some(1)), at(0x2000));
+    assert_readers_get(200, &with_next_grant(at(0x2000), Some(1)), at(0x2000));
+}
+
+/// Returns n3 in a standby cluster whose leader is `leader`.
+fn in_standby_cluster(leader: NodeId) -> HealthSnapshot {
+    let mut node = snapshot(N3, Server::Standby(standby_view()));
+    let state = Arc::make_mut(&mut node.state);
+    state.creator = Some(leader);
+    state.following = Some(StandbyClusterState {
+        site: SourceSite {
+            servers: Vec::new(),
+            user: String::new(),
+            password: String::new().into(),
+            tls: Default::default(),
+            slot: None,
+        },
+        phase: SitePhase::Following,
+        since: WallTime(0),
+    });
+    node
+}
+
+fn diverged_at(fork: u64, demoted_source_end: Option<Lsn>) -> Option<StreamingDiagnosis> {
+    Some(StreamingDiagnosis {
+        answer: Some(UpstreamAnswer::Diverged { at: Lsn(fork) }),
+        demoted_source_end,
+        ..StreamingDiagnosis::default()
+    })
+}
+
+#[test]
+fn a_standby_leader_gets_no_readers_once_its_source_is_known_to_have_discarded_its_wal() {
+    let after = |diagnosis| {
+        let mut node = in_standby_cluster(N3);
         let probe = node.probe.as_mut().expect("a probe");
-        Arc::make_mut(&mut probe.pg).not_streaming = Some(StreamingDiagnosis {
-            answer: Some(UpstreamAnswer::Diverged { at: Lsn(fork) }),
-            demoted_source_end,
-            ..StreamingDiagnosis::default()
-        });
+        Arc::make_mut(&mut probe.pg).not_streaming = diagnosis;
         node
     };
     for request in ["/replica", "/readiness"] {
-        assert_status(request, &after_answer(0x500, None), 503);
-        assert_status(request, &after_answer(0, None), 200);
-        assert_status(request, &after_answer(0x500, Some(Lsn(0x900))), 200);
+        assert_status(request, &after(diverged_at(0x500, None)), 503);
+        assert_status(request, &after(diverged_at(0, None)), 200);
+        assert_status(request, &after(diverged_at(0x500, Some(Lsn(0x900)))), 200);
     }
+}
+
+#[test]
+fn neither_does_its_follower_until_it_is_rewound_or_the_source_sends_that_wal_again() {
+    // Returns the snapshot after `previous`, with a report of the leader, n2.
+    let after = |previous: &HealthSnapshot, leader: StandbyView, diagnosis| {
+        let mut leader = report(N2, Server::Standby(leader));
+        leader.pg.as_mut().expect("an observation").not_streaming = diagnosis;
+        let mut view = view();
+        view.reports.insert(N2, (NOW.mono, leader.into()));
+        HealthSnapshot {
+            view: view.into(),
+            ..after_probe(previous, Server::Standby(standby_view()), NOW)
+        }
+    };
+    let disconnected = StandbyView {
+        receiver: None,
+        ..standby_view()
+    };
+    let told = after(
+        &in_standby_cluster(N2),
+        disconnected.clone(),
+        diverged_at(0x500, None),
+    );
+    assert_status("/replica", &told, 503);
+    let forgotten = after(&told, disconnected, None);
+    assert_status("/replica", &forgotten, 503);
+
+    let rewound = StandbyView {
+        position: at(0x500),
+        ..standby_view()
+    };
+    assert_status(
+        "/replica",
+        &after_probe(&forgotten, Server::Standby(rewound), NOW),
+        200,
+    );
+    let from_source = StandbyView {
+        upstream: Some(Upstream {
+            host: "source".to_owned(),
+            port: 5432,
+            application_name: String::new(),
+            certified: false,
+            outside: true,
+        }),
+        ..standby_view()
+    };
+    assert_status("/replica", &after(&forgotten, from_source, None), 200);
 }

@@ -208,8 +208,21 @@ impl ClusterState {
         }
         let was_left = position.timeline < self.timeline;
         (was_left && is_loss_accepted && is_past_the_fork)
+            || self.was_skipped_with_a_loss(position.timeline)
             || self.lacks_returned_commits(position.timeline)
             || !self.restores.position_counts(node, position)
+    }
+
+    /// Returns whether a loss was accepted after `timeline` began, and the cluster has continued from an earlier one.
+    fn was_skipped_with_a_loss(&self, timeline: TimelineId) -> bool {
+        let later = || self.history.iter().filter(|grant| grant.timeline > timeline);
+        let skips = |grant: &EpochRecord| {
+            grant.timeline > timeline && grant.position.is_some_and(|fork| fork.timeline < timeline)
+        };
+        later().any(|grant| grant.may_have_lost_bytes.is_some())
+            && later()
+                .next_back()
+                .is_some_and(|latest| self.ancestry(latest.timeline).any(skips))
     }
 
     /// Returns whether commits that `grant` gave up as lost have come back. That happens if a later lease holder was
