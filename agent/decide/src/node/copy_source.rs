@@ -6,7 +6,7 @@
 
 use super::{Decision, NodeAction, NodeView, RestorableBackup};
 use agent_core::catalog::check;
-use agent_core::cluster::SourceSite;
+use agent_core::cluster::{SourceSite, SyncRule};
 use agent_core::ids::NodeId;
 use agent_core::view::{NodeReport, Server, Upstream};
 use pg_formats::Lsn;
@@ -32,6 +32,8 @@ enum NoBackup {
     LastRestoreFailed,
     #[error("a node differs from the primary, so no backup is trusted")]
     NodeDiffers,
+    #[error("a synchronous rule identifies this node only by name, so it must not return with older data")]
+    CountsByName,
     #[error("no backup is available")]
     NotFound,
     #[error("no backup can be chosen without the primary's WAL position")]
@@ -195,6 +197,16 @@ fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a RestorableBa
     // The marks on its backups may not have reached every repository yet.
     if view.state.differing_nodes().next().is_some() {
         return Err(NoBackup::NodeDiffers);
+    }
+    // A failover would expect the commits of the former data directory in the backup.
+    let names_this_node = |rule: &SyncRule| rule.primary == view.me || rule.members.contains(&view.me);
+    if view
+        .state
+        .sync
+        .iter()
+        .any(|rule| !rule.has_data_ids() && names_this_node(rule))
+    {
+        return Err(NoBackup::CountsByName);
     }
     let Some(search_result) = &view.backup else {
         return Ok(None);

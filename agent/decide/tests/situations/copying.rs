@@ -6,8 +6,9 @@
 //!
 //! `view.backup` is `None` until the repository has been searched, and `Some(None)` if it has no backup.
 
-use crate::fixtures::{N1, N2, N3, NOW, at, node_view, observed, primary, report, serving, standby};
+use crate::fixtures::{N1, N2, N3, NOW, at, node_view, observed, primary, report, rule, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
+use agent_core::ids::DataId;
 use agent_core::restorable_backup::RestorableBackup;
 use agent_core::view::{NodeReport, Server, Upstream};
 use agent_decide::node::{CopySource, NodeAction, NodeView, decide};
@@ -15,6 +16,13 @@ use pg_formats::{ControlState, Lsn, TimelineId};
 use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
+
+/// Returns a cluster whose commits wait only for n3.
+fn without_n2_in_the_rule() -> ClusterState {
+    let mut state = serving(SyncMode::Quorum);
+    state.sync = vec![rule(1, N1, 1, &[N3])];
+    state
+}
 
 /// Returns a suitable backup of 40 MiB, taken on the primary's timeline.
 fn backup() -> RestorableBackup {
@@ -71,13 +79,24 @@ fn chosen_source(view: &NodeView<'_>) -> String {
 
 #[test]
 fn prefers_restoring_a_backup() {
-    let state = serving(SyncMode::Quorum);
+    let state = without_n2_in_the_rule();
     assert_eq!(chosen_source(&view_without_data(&state, 300)), "backup b1");
 }
 
 #[test]
+fn restores_no_backup_while_a_rule_counts_this_node_by_name() {
+    let mut state = without_n2_in_the_rule();
+    for earlier in [rule(1, N2, 1, &[N3]), rule(1, N1, 1, &[N2, N3])] {
+        state.sync.insert(0, earlier.clone());
+        assert_eq!(chosen_source(&view_without_data(&state, 300)), "n3");
+        state.sync[0] = earlier.with_data_ids(|_| Some(DataId(7)));
+        assert_eq!(chosen_source(&view_without_data(&state, 300)), "backup b1");
+    }
+}
+
+#[test]
 fn waits_for_backup_lookup_before_copying() {
-    let state = serving(SyncMode::Quorum);
+    let state = without_n2_in_the_rule();
     let mut view = view_without_data(&state, 300);
     view.backup = None;
     assert_eq!(chosen_source(&view), "look-for-a-backup");
@@ -85,7 +104,7 @@ fn waits_for_backup_lookup_before_copying() {
 
 #[test]
 fn copies_standby_without_suitable_backup() {
-    let state = serving(SyncMode::Quorum);
+    let state = without_n2_in_the_rule();
     let mut view = view_without_data(&state, 300);
     view.backup = Some(None);
     assert_eq!(chosen_source(&view), "n3", "there is no backup");
@@ -135,7 +154,7 @@ fn copies_standby_without_suitable_backup() {
 
 #[test]
 fn copies_primary_without_suitable_standby() {
-    let mut state = serving(SyncMode::Quorum);
+    let mut state = without_n2_in_the_rule();
     let mut view = view_without_data(&state, 300);
     view.backup = Some(None);
     view.memory.failed_copy_sources.insert(CopySource::Standby);
@@ -177,7 +196,7 @@ fn copies_primary_without_suitable_standby() {
 
 #[test]
 fn failed_copy_backs_off() {
-    let state = serving(SyncMode::Quorum);
+    let state = without_n2_in_the_rule();
     let mut view = view_without_data(&state, 300);
     // After one failure, the node waits under the rule `copy-failed`, and tries again within two seconds.
     view.memory.job_failed_at = Some(NOW);
