@@ -32,7 +32,7 @@ enum NoBackup {
     LastRestoreFailed,
     #[error("a node differs from the primary, so no backup is trusted")]
     NodeDiffers,
-    #[error("a synchronous rule identifies this node only by name, so it must not return with older data")]
+    #[error("a synchronous rule identifies this node only by name")]
     CountsByName,
     #[error("no backup is available")]
     NotFound,
@@ -51,6 +51,8 @@ enum NoBackup {
 enum NoStandby {
     #[error("the last copy from a standby failed")]
     LastCopyFailed,
+    #[error("a standby may lack commits that this node has confirmed")]
+    CountsByName,
     #[error("no eligible standby is streaming")]
     NoneStreaming,
     #[error("the address of the standby is unknown")]
@@ -198,14 +200,7 @@ fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a RestorableBa
     if view.state.differing_nodes().next().is_some() {
         return Err(NoBackup::NodeDiffers);
     }
-    // A failover would expect the commits of the former data directory in the backup.
-    let names_this_node = |rule: &SyncRule| rule.primary == view.me || rule.members.contains(&view.me);
-    if view
-        .state
-        .sync
-        .iter()
-        .any(|rule| !rule.has_data_ids() && names_this_node(rule))
-    {
+    if counts_by_name(view) {
         return Err(NoBackup::CountsByName);
     }
     let Some(search_result) = &view.backup else {
@@ -248,6 +243,14 @@ fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a RestorableBa
     Ok(Some(backup))
 }
 
+/// Returns whether a failover would expect the commits of this node's former data directory in its new one. Only a copy
+/// of the primary is sure to have them.
+fn counts_by_name(view: &NodeView<'_>) -> bool {
+    let names_this_node = |rule: &SyncRule| rule.primary == view.me || rule.members.contains(&view.me);
+    let mut rules = view.state.sync.iter();
+    rules.any(|rule| !rule.has_data_ids() && names_this_node(rule))
+}
+
 fn has_checksums(report: &NodeReport) -> Option<bool> {
     Some(report.pg.as_ref()?.control?.checksums)
 }
@@ -256,6 +259,9 @@ fn has_checksums(report: &NodeReport) -> Option<bool> {
 fn from_standby(view: &NodeView<'_>, holder: NodeId) -> Result<NodeId, NoStandby> {
     if view.memory.failed_copy_sources.contains(&CopySource::Standby) {
         return Err(NoStandby::LastCopyFailed);
+    }
+    if counts_by_name(view) {
+        return Err(NoStandby::CountsByName);
     }
     let eligible = view.peers.iter().filter_map(|report| {
         let position = streaming_position(view, report).filter(|_| may_be_copied(view, holder, report))?;

@@ -84,11 +84,11 @@ fn prefers_restoring_a_backup() {
 }
 
 #[test]
-fn restores_no_backup_while_a_rule_counts_this_node_by_name() {
+fn copies_only_the_primary_while_a_rule_counts_this_node_by_name() {
     let mut state = without_n2_in_the_rule();
     for earlier in [rule(1, N2, 1, &[N3]), rule(1, N1, 1, &[N2, N3])] {
         state.sync.insert(0, earlier.clone());
-        assert_eq!(chosen_source(&view_without_data(&state, 300)), "n3");
+        assert_eq!(chosen_source(&view_without_data(&state, 300)), "n1");
         state.sync[0] = earlier.with_data_ids(|_| Some(DataId(7)));
         assert_eq!(chosen_source(&view_without_data(&state, 300)), "backup b1");
     }
