@@ -217,7 +217,7 @@ impl<'a> RequestContext<'a> {
             return Err(not_primary);
         }
         let standby = self.standby()?;
-        self.has_current_history(standby.position)?;
+        self.has_current_history(standby.position, standby.replay)?;
         self.streams_for_readers(standby)?;
         let max_lag_bytes = query
             .lag_bytes

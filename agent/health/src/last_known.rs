@@ -1,7 +1,7 @@
 //! State retained from earlier probes, which lets the health checks tolerate a slow probe or a change of primary.
 
 use super::HealthSnapshot;
-use super::source_fork::source_fork;
+use super::source_fork::{SourceFork, source_fork};
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
 use agent_core::view::Server;
@@ -19,7 +19,7 @@ pub struct LastKnown {
     /// The end of WAL in the latest response, if that came from a standby.
     pub(super) standby_position: Option<Position>,
     /// In a standby cluster, where the source was last found to have left a timeline.
-    pub(super) source_fork: Option<Position>,
+    pub(super) source_fork: Option<SourceFork>,
 }
 
 /// The latest probe that showed a streaming standby.

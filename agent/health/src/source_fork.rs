@@ -5,10 +5,18 @@
 
 use crate::HealthSnapshot;
 use agent_core::view::{PgObservation, Server};
-use pg_formats::Position;
+use pg_formats::{Lsn, Position};
+
+/// The position at which the source has left a timeline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SourceFork {
+    pub position: Position,
+    /// The end of the discarded WAL that is known to be in this cluster.
+    discarded_end: Lsn,
+}
 
 /// Returns the latest known fork. It is remembered, because the leader forgets it when it tries another server.
-pub(crate) fn source_fork(snapshot: &HealthSnapshot) -> Option<Position> {
+pub(crate) fn source_fork(snapshot: &HealthSnapshot) -> Option<SourceFork> {
     if !snapshot.state.is_standby_cluster() {
         return None;
     }
@@ -20,21 +28,33 @@ pub(crate) fn source_fork(snapshot: &HealthSnapshot) -> Option<Position> {
         }
         _ => own,
     };
-    let remembered = snapshot.last_known.source_fork;
-    own.and_then(diagnosed_fork)
-        .or_else(|| leader.and_then(diagnosed_fork))
-        .or_else(|| remembered.filter(|fork| !leader.is_some_and(|pg| streams_past(pg, *fork))))
+    let diagnosed = own.into_iter().chain(leader).find_map(SourceFork::diagnosed);
+    let fork = diagnosed.or(snapshot.last_known.source_fork)?;
+    let leader_end = leader.and_then(PgObservation::position);
+    match leader_end.filter(|end| end.timeline == fork.position.timeline && end.lsn > fork.discarded_end) {
+        None => Some(fork),
+        // The source continues that timeline after all. A stream without new WAL does not show that: every attempt of
+        // a diverged standby streams from the start of a segment up to the fork.
+        Some(_) if diagnosed.is_none() && leader.is_some_and(streams_from_source) => None,
+        Some(end) => Some(SourceFork {
+            discarded_end: end.lsn,
+            ..fork
+        }),
+    }
 }
 
-fn diagnosed_fork(pg: &PgObservation) -> Option<Position> {
-    Some(Position {
-        timeline: pg.position()?.timeline,
-        lsn: pg.not_streaming.as_ref()?.discarded_after()?,
-    })
+impl SourceFork {
+    fn diagnosed(pg: &PgObservation) -> Option<SourceFork> {
+        let end = pg.position()?;
+        let lsn = pg.not_streaming.as_ref()?.discarded_after()?;
+        Some(SourceFork {
+            position: Position { lsn, ..end },
+            discarded_end: end.lsn,
+        })
+    }
 }
 
-/// Returns whether the source sends the WAL after `fork` after all.
-fn streams_past(leader: &PgObservation, fork: Position) -> bool {
+fn streams_from_source(leader: &PgObservation) -> bool {
     let Server::Standby(standby) = &leader.server else {
         return false;
     };
@@ -43,6 +63,4 @@ fn streams_past(leader: &PgObservation, fork: Position) -> bool {
             .receiver
             .as_ref()
             .is_some_and(|receiver| receiver.streaming)
-        && standby.position.timeline == fork.timeline
-        && standby.position.lsn > fork.lsn
 }

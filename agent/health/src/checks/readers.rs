@@ -16,7 +16,7 @@ use crate::request_context::RequestContext;
 use crate::source_fork::source_fork;
 use agent_core::catalog::{check, route};
 use agent_core::view::{Server, StandbyView};
-use pg_formats::Position;
+use pg_formats::{Lsn, Position};
 use std::time::Duration;
 use units::Size;
 
@@ -29,12 +29,13 @@ impl RequestContext<'_> {
         if let Some(position) = self.snapshot.last_known.standby_position
             && self.tolerates_slow_standby(query)
         {
-            self.has_current_history(position)?;
+            // The server may have replayed all that it had received.
+            self.has_current_history(position, position.lsn)?;
             return self.accepts_readers();
         }
         let standby = self.standby()?;
         self.accepts_readers()?;
-        self.has_current_history(standby.position)?;
+        self.has_current_history(standby.position, standby.replay)?;
         if query.streaming {
             self.streams_for_readers(standby)?;
         }
@@ -81,16 +82,19 @@ impl RequestContext<'_> {
         Ok(())
     }
 
-    /// Checks that a standby at `position` has no commits that the cluster has discarded.
-    pub(super) fn has_current_history(&self, position: Position) -> Check {
+    /// Checks that a standby at `position` has no commits that the cluster or its source has discarded.
+    pub(super) fn has_current_history(&self, position: Position, replay: Lsn) -> Check {
         let (state, node) = (&self.snapshot.state, self.snapshot.node);
         if state.has_abandoned_history(node, position) {
             return Err(check::STANDBY_IS_ON_THE_LINE.failed(format!(
                 "the standby is at {position}, and may have commits that a restore or an accepted loss has discarded"
             )));
         }
-        let is_past = |fork: &Position| fork.timeline == position.timeline && fork.lsn < position.lsn;
-        if let Some(fork) = source_fork(self.snapshot).filter(is_past) {
+        // After a failover without loss, the received WAL can end past the fork, in an incomplete record.
+        if let Some(fork) = source_fork(self.snapshot).map(|fork| fork.position)
+            && fork.timeline == position.timeline
+            && fork.lsn < replay
+        {
             return Err(check::STANDBY_IS_ON_THE_LINE.failed(format!(
                 "the standby is at {position}, but the source cluster left that timeline at {}",
                 fork.lsn

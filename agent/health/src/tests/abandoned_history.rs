@@ -153,12 +153,14 @@ fn a_standby_leader_gets_no_readers_once_its_source_is_known_to_have_discarded_i
     for request in ["/replica", "/readiness"] {
         assert_status(request, &after(diverged_at(0x500, None)), 503);
         assert_status(request, &after(diverged_at(0, None)), 200);
+        // Only WAL that is not replayed is past the fork.
+        assert_status(request, &after(diverged_at(standby_view().replay.0, None)), 200);
         assert_status(request, &after(diverged_at(0x500, Some(Lsn(0x900)))), 200);
     }
 }
 
 #[test]
-fn neither_does_its_follower_until_it_is_rewound_or_the_source_sends_that_wal_again() {
+fn neither_does_its_follower_until_it_is_rewound_or_the_source_continues_that_timeline() {
     // Returns the snapshot after `previous`, with a report of the leader, n2.
     let after = |previous: &HealthSnapshot, leader: StandbyView, diagnosis| {
         let mut leader = report(N2, Server::Standby(leader));
@@ -180,11 +182,12 @@ fn neither_does_its_follower_until_it_is_rewound_or_the_source_sends_that_wal_ag
         diverged_at(0x500, None),
     );
     assert_status("/replica", &told, 503);
-    let forgotten = after(&told, disconnected, None);
+    let forgotten = after(&told, disconnected.clone(), None);
     assert_status("/replica", &forgotten, 503);
 
     let rewound = StandbyView {
         position: at(0x500),
+        replay: Lsn(0x500),
         ..standby_view()
     };
     assert_status(
@@ -192,7 +195,8 @@ fn neither_does_its_follower_until_it_is_rewound_or_the_source_sends_that_wal_ag
         &after_probe(&forgotten, Server::Standby(rewound), NOW),
         200,
     );
-    let from_source = StandbyView {
+    let from_source = |lsn| StandbyView {
+        position: at(lsn),
         upstream: Some(Upstream {
             host: "source".to_owned(),
             port: 5432,
@@ -202,5 +206,14 @@ fn neither_does_its_follower_until_it_is_rewound_or_the_source_sends_that_wal_ag
         }),
         ..standby_view()
     };
-    assert_status("/replica", &after(&forgotten, from_source, None), 200);
+    // A diverged leader streams for a moment in every attempt.
+    assert_status("/replica", &after(&forgotten, from_source(0x2000), None), 503);
+    assert_status("/replica", &after(&forgotten, from_source(0x2100), None), 200);
+
+    let with_more_discarded_wal = StandbyView {
+        position: at(0x2100),
+        ..disconnected
+    };
+    let new_leader = after(&forgotten, with_more_discarded_wal, None);
+    assert_status("/replica", &after(&new_leader, from_source(0x2100), None), 503);
 }
