@@ -342,11 +342,39 @@ fn decide_for_running_standby(
         return Decision::idle("streaming");
     }
 
+    if !is_leader && should_wait_for_leader(view, leader, standby) {
+        let reason = check::STANDBY_STREAMS.waiting(
+            format!(
+                "standby leader \"{}\" has not reached this standby's timeline {}",
+                view.state.name_of(leader),
+                standby.position.timeline
+            ),
+            "Wait for the standby leader to catch up with the source cluster, or to be rewound.",
+        );
+        return Decision::wait("not-streaming", reason);
+    }
     let upstream_name = match is_leader {
         true => format!("{}:{}", source_upstream.host, source_upstream.port),
         false => view.state.name_of(leader),
     };
     restore_streaming(view, standby, source_upstream, &upstream_name)
+}
+
+/// Returns whether the leader lacks this standby's timeline because it may be the one that is behind or diverged.
+fn should_wait_for_leader(view: &NodeView<'_>, leader: NodeId, standby: &StandbyView) -> bool {
+    let answer = view.pg.not_streaming.as_ref().and_then(|it| it.answer.as_ref());
+    if answer != Some(&UpstreamAnswer::Diverged { at: Lsn(0) }) {
+        return false;
+    }
+    let report = view.peers.iter().find(|report| report.node == leader);
+    let Some(Server::Standby(leader)) = report.and_then(|report| Some(&report.pg.as_ref()?.server)) else {
+        return true;
+    };
+    // The source may have returned to an earlier timeline. A diverged leader streams too, but only for moments, and
+    // is rewound before this delay ends.
+    let is_streaming = leader.receiver.as_ref().is_some_and(|it| it.streaming);
+    let follows_source = is_streaming && view.without_stream_for() > REMEDY_DELAY;
+    leader.position.timeline <= standby.position.timeline && !follows_source
 }
 
 /// Decides for a standby that does not stream from `upstream_name`: rewinds it after a delay if it has diverged, and

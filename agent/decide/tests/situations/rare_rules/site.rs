@@ -172,6 +172,29 @@ fn the_standby_leader_is_not_rewound_against_another_standby_cluster() {
 }
 
 #[test]
+fn a_rewound_node_is_not_rewound_again_for_a_leader_on_an_earlier_timeline() {
+    let state = following();
+    let rule_after = |waited_ms: u64, leader: PgObservation| {
+        let mut view = configured_standby(N2, &state, standby(at(3, 300), false));
+        view.memory.not_streaming_since = Some(MonoTime(NOW.0 - waited_ms));
+        view.pg.not_streaming = Some(StreamingDiagnosis {
+            answer: Some(UpstreamAnswer::Diverged { at: at(3, 0).lsn }),
+            ..StreamingDiagnosis::default()
+        });
+        view.peers = vec![report(N1, leader).into()];
+        agent_decide::node::decide(&view).rule
+    };
+    assert_eq!(rule_after(61_000, standby(at(2, 250), false)), "not-streaming");
+    assert_eq!(rule_after(61_000, down()), "not-streaming");
+    assert_eq!(rule_after(11_000, standby(at(2, 250), true)), "not-streaming");
+    // The leader has arrived since the diagnosis.
+    assert_eq!(rule_after(11_000, standby(at(3, 300), true)), "not-streaming");
+    // The source has abandoned timeline 3.
+    assert_eq!(rule_after(11_000, standby(at(4, 300), true)), "stop-to-rewind");
+    assert_eq!(rule_after(61_000, standby(at(2, 400), true)), "stop-to-rewind");
+}
+
+#[test]
 fn the_standby_leader_is_not_restarted_while_it_has_all_wal_of_a_demoted_source() {
     let state = following();
     let mut view = configured_standby(N1, &state, standby(at(2, 300), false));
