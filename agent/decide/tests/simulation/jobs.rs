@@ -259,13 +259,12 @@ impl World {
     /// Completes a clean shutdown of the primary of `epoch`. Its agent then confirms the stop, or fences the server if
     /// processes remain.
     pub fn shut_down(&mut self, node: usize, epoch: Epoch) {
-        // Write a last record of 100 bytes, because WAL senders send all remaining WAL before they exit. `commit` needs
-        // a running primary. Setting `commits_wait` keeps it from acknowledging the record like a client's commit.
-        self.nodes[node].server.run = RunState::Primary;
-        let previous_commits_wait = self.nodes[node].server.commits_wait;
-        self.nodes[node].server.commits_wait = true;
-        let end = self.commit(node, 100, CommitOrigin::FirstOfEpoch(Epoch(0)));
-        self.nodes[node].server.commits_wait = previous_commits_wait;
+        // A lease holder can be stopped before its promotion. A server in recovery writes no WAL.
+        let data = self.nodes[node].server.data;
+        let (end, state) = match data.is_some_and(|data| data.state == ControlState::InArchiveRecovery) {
+            true => (None, ControlState::ShutDownInRecovery),
+            false => (self.write_shutdown_checkpoint(node), ControlState::ShutDown),
+        };
         let all_processes_exited = self.try_kill_server(node);
         if !all_processes_exited {
             // The server writes nothing more, even though some processes remain.
@@ -273,7 +272,7 @@ impl World {
             self.stop_responding_at_deadline(node);
         }
         if let Some(data) = &mut self.nodes[node].server.data {
-            data.state = ControlState::ShutDown;
+            data.state = state;
         }
         let clean_end = end.map(|point| self.wal.position(point));
         // Only an agent that is running, and is still waiting for this shutdown, reacts to it.
@@ -291,6 +290,16 @@ impl World {
         } else {
             self.fence(node, epoch, "processes remain after the shutdown");
         }
+    }
+
+    /// Writes a last record of 100 bytes, which the WAL senders send before they exit.
+    fn write_shutdown_checkpoint(&mut self, node: usize) -> Option<WalPoint> {
+        // `commit` needs a running primary. With `commits_wait`, it does not acknowledge the record like a client's.
+        self.nodes[node].server.run = RunState::Primary;
+        let previous_commits_wait = std::mem::replace(&mut self.nodes[node].server.commits_wait, true);
+        let end = self.commit(node, 100, CommitOrigin::FirstOfEpoch(Epoch(0)));
+        self.nodes[node].server.commits_wait = previous_commits_wait;
+        end
     }
 
     /// Returns the upstream's node and its server's current generation. An `outside` upstream belongs to the cluster
