@@ -83,12 +83,19 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
         .context("a standby")?;
     cluster.node_mut(&first_primary).power_off()?;
     cluster.node_mut(&first_primary).start().await?;
-    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let second_primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let full = back_up(&cluster, &["--node", &first_primary]).await?;
     ensure!(full["id"] == interrupted_id && full["parent"] == "", "{full}");
 
     // One percent of the pages change after a change of primary, and another node takes the backup.
-    cluster.pgctl_ok(&["switchover", "--yes"]).await?;
+    let target = cluster
+        .names()
+        .into_iter()
+        .find(|name| *name != first_primary && *name != second_primary)
+        .context("a node that has not been the primary")?;
+    cluster
+        .pgctl_ok(&["switchover", "--yes", "--to", &target])
+        .await?;
     let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let address = cluster.node(&primary).pg_address()?;
     // Update the first row of every hundredth page.
@@ -106,8 +113,11 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
         100 * number(&incremental, "stored_bytes")? <= 3 * number(&full, "stored_bytes")?,
         "{incremental} after {full}"
     );
+    // Read on a standby: the new primary would set hint bits, which gives every page a new LSN on all nodes.
+    let standby = cluster.node(&first_primary).pg_address()?;
+    wait_for_value(standby, "SELECT bool_or(id < 0) FROM goods", "t").await?;
+    let content = sql::value(standby, CONTENT).await?;
     // Archive more WAL, which the restore below must replay.
-    let content = sql::value(address, CONTENT).await?;
     for _ in 0..3 {
         sql::query(
             address,
@@ -146,10 +156,6 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
     restore_host.stop()?;
 
     // A reinitialized standby reuses the blocks of its old data directory.
-    if primary == first_primary {
-        cluster.pgctl_ok(&["switchover", "--yes"]).await?;
-        cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    }
     cluster.pgctl_ok(&["reinit", &first_primary, "--yes"]).await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let log = fs::read_to_string(cluster.node(&first_primary).host().dir().join("agent.log"))?;
